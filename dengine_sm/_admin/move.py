@@ -52,7 +52,8 @@ def to_log(
         end, noted = range_of(InDirectory(data_dir), None, None).last.index, _note_in(data_dir)
         # The snapshot comes first, so that a directory that cannot be read creates no log.
         snapshot = take()
-        with on_servers(config, scratch, may_create=config.log.create and noted is None) as log:
+        may_create = config.log.create and noted is None
+        with on_servers(config, scratch, may_create=may_create, may_be_filling=True) as log:
             name, identity = log.name, log.identity
             if noted is not None and noted.get("log") != identity:
                 raise StorageError(
@@ -66,6 +67,7 @@ def to_log(
             if log.has_data():
                 raise CommitLogError(f"{name} has data, expected a new log; nothing was changed")
             _require_no_nodes(log)
+            log.reserve()
         # The note precedes the seed, so that the two places never accept writes at the same time.
         last, checksum = snapshot.metadata.last_included, snapshot.metadata.checksum.hex()
         reason = (
@@ -75,7 +77,7 @@ def to_log(
         origin = [last.term, last.index]
         _note(data_dir, reason, log=identity, end=end, origin=origin, checksum=checksum)
         run_in_new_loop(seed_log(unopened_log(config, scratch / VISITOR / "log")[0], snapshot))
-        with on_servers(config, scratch) as log:
+        with on_servers(config, scratch, may_be_filling=True) as log:
             _verify_seed(log, checksum, snapshot)
         return last.index, name
 

@@ -6,7 +6,7 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -21,6 +21,7 @@ from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ClientError, CommitLogError, ConfigError, DataLossError
+from dengine_sm.log import _header
 from dengine_sm.log._optional import SupportsIdentity
 from dengine_sm.log._records import Position, RecordDecoder, format_in
 from dengine_sm.log._retry import PAUSE_S, RetryPolicy
@@ -158,6 +159,7 @@ class LogFollower:
             published = await manifest.published()
             while True:
                 try:
+                    await self._check_header(store, retry, published)
                     application, start = await self._load(manifest, published)
                     await self._apply(store, application, start, term)
                 except PurgedError as exc:
@@ -179,6 +181,25 @@ class LogFollower:
                 f"{store.name} is missing records that this connection has read ({exc}); start "
                 "the process again to accept the log as it is now"
             ) from exc
+
+    async def _check_header(
+        self, store: LogStore, retry: RetryPolicy, published: list[Published]
+    ) -> None:
+        """Refuse another application's log, and one that a seed may be about to fill."""
+
+        def read(after: Place) -> Awaitable[Sequence[Record]]:
+            return retry.call("read the log", partial(store.read, after))
+
+        start = published[0].position.sequence if published else None
+        tail = await retry.call("find the end of the log", partial(store.tail, Place()))
+        found = await _header.find_header(read, start, tail)
+        _header.refuse_empty(found, store)
+        if found.header is not None:
+            name, is_strict = self._machine.data_name, self._machine.__is_strict__
+            applicant = _header.Applicant([f"machine {name}/"], name)
+            format = published[0].metadata.format if published else ""
+            _header.check_name(found.header, applicant, store, format)
+            _header.check_place(found.header, store, is_strict=is_strict)
 
     async def _load(
         self, manifest: SnapshotManifest, published: list[Published]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import chain, takewhile
 from pathlib import Path
@@ -19,9 +19,18 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.log._header import Found, check_place, find_header, place_of
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._optional import SupportsIdentity, SupportsLogStore
-from dengine_sm.log._records import SEAL, Position, RecordDecoder, format_in
+from dengine_sm.log._records import (
+    SEAL,
+    Header,
+    Origin,
+    Position,
+    RecordDecoder,
+    format_in,
+    header_in,
+)
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.contract import CommitLog, Committed, PurgedError
@@ -35,7 +44,7 @@ _TIMEOUT_S = 30.0
 
 @contextmanager
 def on_servers(
-    config: NodeConfig, scratch: Path, *, may_create: bool = False
+    config: NodeConfig, scratch: Path, *, may_create: bool = False, may_be_filling: bool = False
 ) -> Iterator[OnServers]:
     """Yield the configured shared log; not in a running event loop."""
     directory = config.node.data_dir
@@ -58,7 +67,7 @@ def on_servers(
                     identity := loop.run_until_complete(asked.find_identity()) if asked else ""
                 ):
                     raise MissingLogError(f"{shared.store.name} does not exist; check the URL")
-            yield OnServers(shared.store, identity, format, scratch, loop)
+            yield OnServers(shared.store, identity, format, scratch, loop, may_be_filling)
         finally:
             loop.run_until_complete(shared.store.close())
             loop.run_until_complete(loop.shutdown_asyncgens())
@@ -75,17 +84,30 @@ class OnServers:
         format: str,
         scratch: Path,
         loop: asyncio.AbstractEventLoop,
+        may_be_filling: bool = False,
     ) -> None:
         self._store, self._run, self._format = store, loop.run_until_complete, format
         self._retry = RetryPolicy(_TIMEOUT_S)
         self._manifest, self._fetched = SnapshotManifest(store, self._retry), scratch / "fetched"
         self.identity, self._term = self._run(store.open(identity))
-        self.name = store.name
+        self.name, self._may_be_filling = store.name, may_be_filling
         self.refresh()
+        if place_of(store) and (header := self._header()):
+            check_place(header, store)
+
+    def _header(self) -> Header | None:
+        def read(after: Place) -> Awaitable[Sequence[Record]]:
+            return self._retry.call("read the log", partial(self._store.read, after))
+
+        start = self._published[max(self._published)].position.sequence if self._published else None
+        with suppress(PurgedError):
+            found: Found = self._run(find_header(read, start, self._tail))
+            return found.header
+        return None
 
     def refresh(self) -> None:
         """Read which snapshots there are, and where the log ends."""
-        published = self._run(self._manifest.published())
+        published = self._run(self._manifest.published(may_be_filling=self._may_be_filling))
         self._published = {one.metadata.last_included: one for one in published}
         self.origin = published[0].origin if published else None
         """Where the first snapshot ended, if there was one."""
@@ -111,7 +133,11 @@ class OnServers:
     def has_data(self) -> bool:
         """Tell whether a node has written to the log, or it was seeded."""
         records = chain.from_iterable(self._records(0))
-        return bool(self._published) or any(one.kind != "barrier" for one in records)
+        return bool(self._published) or any(map(_is_of_a_node, records))
+
+    def reserve(self) -> None:
+        """Keep nodes out of this new log until it is seeded."""
+        self._run(self._manifest.set_filling(True))
 
     def nodes(self) -> Sequence[Member]:
         """Return the nodes that are live now."""
@@ -176,6 +202,11 @@ class OnServers:
                 yield (before := [*takewhile(lambda one: one.data != SEAL, records)])
                 if len(before) < len(records):
                     return
+
+
+def _is_of_a_node(record: Record) -> bool:
+    header = header_in(record)
+    return header.origin != Origin.SEED if header else record.kind != "barrier"
 
 
 def unopened_log(config: NodeConfig, directory: Path) -> tuple[CommitLog, Any]:

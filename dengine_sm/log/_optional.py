@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from dengine_sm._base.histogram import Durations
 from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.log._header import Applicant
 from dengine_sm.log._records import Position, Retention
 from dengine_sm.log.store import LogStore
 
@@ -80,6 +81,13 @@ class SupportsIdentity(Protocol):
 
     async def find_identity(self, expected: str = "") -> str:
         """Return the identity of the log, or nothing if it does not exist; not while it is open."""
+
+
+class SupportsHeader(Protocol):
+    """A shared log that knows whose data it holds."""
+
+    def open_for(self, applicant: Applicant) -> None:
+        """Make `open` refuse a log that is not this application's, or is still being filled."""
 
 
 class SupportsFormatName(Protocol):

@@ -10,6 +10,7 @@
               CBOR [node, "format", format]: of the snapshots, in a log that has published none
               CBOR [node, "version", format]: of a custom machine, until the first version entry
               CBOR [node, "awaits" or "offers", index]: the state before a version entry
+              CBOR ["", "header", [name, place, origin]]: see `_header.py`
               CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
@@ -24,6 +25,7 @@ import zlib
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import StrEnum, auto
 from typing import NamedTuple
 
 import attrs
@@ -47,6 +49,7 @@ _SKIPPED = "skipped"
 _FORMAT, _VERSION = "format", "version"
 _AWAITS, _OFFERS = "awaits", "offers"
 _EXTRA = "extra"
+_HEADER = "header"
 _CHECKSUM_BYTES = 32
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
@@ -78,6 +81,24 @@ class Retention(NamedTuple):
     set_ns: int = 0
     max_age_s: float = 0.0
     max_bytes: int = 0
+
+
+class Origin(StrEnum):
+    """What has begun a log."""
+
+    NODE = auto()
+    SEED = auto()
+    EARLIER = auto()
+    """A release without headers; the header is that of the first later node to open the log."""
+
+
+class Header(NamedTuple):
+    """Whose log it is."""
+
+    name: str
+    """The application's snapshot format without its version, such as `machine Shop` or `kv`."""
+    place: str
+    origin: str
 
 
 def pack_commands(
@@ -168,6 +189,20 @@ def format_in(record: Record) -> str:
     return ""
 
 
+def pack_header(header: Header) -> bytes:
+    """Return the `state` record of a header; 0.4.0 ignores it."""
+    return encode(["", _HEADER, [*map(str, header)]])
+
+
+def header_in(record: Record) -> Header | None:
+    """Return the header in a record; None for any other record."""
+    with suppress(ValueError):
+        match decode(record.data) if record.kind == "state" else None:
+            case [_, "header", [str(name), str(place), str(origin), *_]]:
+                return Header(name, place, origin)
+    return None
+
+
 def pack_skipped(node: str, indexes: Sequence[int]) -> bytes:
     """Return a `state` record of the marks at which a node takes no snapshot; 0.3.0 ignores it."""
     return encode([node, _SKIPPED, indexes])
@@ -240,6 +275,8 @@ class RecordDecoder:
         """What the first `version` record says."""
         self.format: str | None = None
         """What the latest `format` record says; a log of 0.4.0 has only these."""
+        self.header_at = 0
+        """The position of the latest header that was read."""
         self._first_index = first_index
         self._term = term
         self._node = node
@@ -345,6 +382,8 @@ class RecordDecoder:
             self.format = checksum
         elif index == _VERSION:
             self.first_version = checksum if self.first_version is None else self.first_version
+        elif index == _HEADER:
+            self.header_at = record.position
         elif index == _EXTRA:
             self._is_next_extra = True
         elif index in (_AWAITS, _OFFERS):

@@ -1,6 +1,7 @@
 """Snapshots that nodes publish to each other: blobs of a store, and its manifest.
 
 The manifest names the retained snapshots, the newest first, and one only when all of it is stored.
+Until a seed publishes the first one, the manifest says that the log is being filled.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ from dengine_sm.snapshots import receive_files, send_files, sessions_in
 _CHUNK_BYTES = 512 << 10
 _WITH_SESSIONS = "snapshots with sessions/1"
 """Begins a manifest that 0.3.0 has to refuse, because it would drop a snapshot's session table."""
+_FILLING = encode(["being filled by 'dengine-sm move' or 'cluster seed'/1"])
+"""Earlier releases refuse this manifest too, and quote it as an unknown format."""
 _MOST_KEPT = 200
 """So that the manifest fits into the smallest record."""
 
@@ -75,15 +78,31 @@ class SnapshotManifest:
     async def _trim_blobs(self, oldest: Published) -> None:
         await self._call("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))
 
-    async def published(self) -> list[Published]:
-        """Return what is published, the newest first."""
-        return (await self._read())[0]
+    async def published(self, *, may_be_filling: bool = False) -> list[Published]:
+        """Return what is published, the newest first; refuse a log that is being filled."""
+        data, _ = await self._read_register()
+        if data == _FILLING and not may_be_filling:
+            raise CommitLogError(
+                f"{self._store.name} is still being filled by 'dengine-sm move' or 'cluster seed'; "
+                "if that command was interrupted, repeat it"
+            )
+        return _unpack(data)
+
+    async def set_filling(self, is_filling: bool) -> None:
+        """Keep all readers out of a log without snapshots until `commit`, or let them in again."""
+        while True:
+            data, version = await self._read_register()
+            if (data == _FILLING) == is_filling or _unpack(data):
+                return
+            new = _FILLING if is_filling else _pack([])
+            await self._call("reserve the log", partial(self._store.swap_manifest, new, version))
 
     async def _read(self) -> tuple[list[Published], int]:
-        data, version = await self._call(
-            "read which snapshots there are", self._store.read_manifest
-        )
-        return (_unpack(data) if data else []), version
+        data, version = await self._read_register()
+        return _unpack(data), version
+
+    async def _read_register(self) -> tuple[bytes, int]:
+        return await self._call("read which snapshots there are", self._store.read_manifest)
 
     async def upload(
         self, metadata: SnapshotMetadata, directory: Path, position: Position
@@ -165,6 +184,8 @@ def _pack(published: list[Published]) -> bytes:
 
 
 def _unpack(record: bytes) -> list[Published]:
+    if not record or record == _FILLING:
+        return []
     try:
         fields = decode(record)
         match fields:

@@ -33,17 +33,22 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
 )
+from dengine_sm.log import _header
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._health import Outage
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._records import (
+    Header,
+    Origin,
     Position,
     RecordDecoder,
     Retention,
+    header_in,
     pack_commands,
     pack_extra,
     pack_format,
     pack_handover,
+    pack_header,
     pack_mark,
     pack_retention,
     pack_roll_call,
@@ -122,8 +127,14 @@ class SharedLog:
         """The identity of the log that this node has data of, or else that it has just found."""
         self._decoder: RecordDecoder | None = None
         self._logged_divergence = ""
+        self._applicant: _header.Applicant | None = None
+        self._header: Header | None = None
 
     # Life
+
+    def open_for(self, applicant: _header.Applicant) -> None:
+        """Make `open` refuse a log that is not this application's, or is still being filled."""
+        self._applicant = applicant
 
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Connect, and find or make the log."""
@@ -144,12 +155,16 @@ class SharedLog:
                 raise self._foreign("this node's data")
             if not metadata.identity:
                 await self._check_embedded()
-            await in_thread(metadata.open, self._identity.text)
             if metadata.place.position:
                 await self._call(
                     "find the end of the log", partial(self.store.tail, metadata.place)
                 )
-            self._published = await self._manifest.published()
+            # A refused process leaves no trace, neither in its directory nor among the members.
+            if self._applicant is None:
+                self._published = await self._manifest.published(may_be_filling=True)
+            else:
+                await self._enter(self._applicant)
+            await in_thread(metadata.open, self._identity.text)
             # The newest entry may be old. If this node went on with its time, what has passed
             # since would be lost, and keys would live longer.
             for member in await self._call("find the other nodes", self.store.members):
@@ -160,6 +175,35 @@ class SharedLog:
             await self.close()
             raise
         self._beating = asyncio.create_task(self._beat())
+
+    async def _enter(self, applicant: _header.Applicant) -> None:
+        """Read the published snapshots and check the header; append one if there is none."""
+        while True:
+            self._published = published = await self._manifest.published()
+            start = published[0].position.sequence if published else None
+            format = published[0].metadata.format if published else ""
+            tail = await self._call("find the end of the log", partial(self.store.tail, Place()))
+            try:
+                found = await _header.find_header(self._read_or_fail, start, tail)
+                if not published and await self._manifest.published():
+                    continue  # a seed has just finished
+                if found.header or not (applicant.may_create or self._metadata.identity):
+                    _header.refuse_empty(found, self.store)
+                header = found.header or _header.header_for(found, applicant, self.store, format)
+                _header.check_name(header, applicant, self.store, format)
+                if found.header:
+                    _header.check_place(header, self.store, is_strict=applicant.is_strict)
+                    self._header = header
+                    return
+                # The next round sees whether another node, or a seed, has come first.
+                await self._store(next(self._keys), "state", pack_header(header), found.end)
+            except PurgedError:
+                if published == await self._manifest.published():
+                    return  # `follow` reports the loss
+
+    async def _read_or_fail(self, after: Place) -> Sequence[Record]:
+        read = partial(self._read_in_time, after)
+        return await self._retry.call("read the log", read, may_be_long=True)
 
     async def _check_embedded(self) -> None:
         """Refuse the directory of a single node, unless this log was seeded with all of it."""
@@ -398,9 +442,9 @@ class SharedLog:
         if key in self._sent:
             self._stored.append((time.monotonic(), key))
 
-    async def _store(self, key: int, kind: str, data: bytes) -> int:
-        """Append one record, with the lock `_appending` held."""
-        after = self._metadata.place
+    async def _store(self, key: int, kind: str, data: bytes, read: Place | None = None) -> int:
+        """Append one record, with the lock `_appending` held or before the log is open."""
+        after = max(self._metadata.place, read) if read else self._metadata.place
         position: int = await self._call(
             "append to the log", partial(self.store.append, key, kind, data, after)
         )
@@ -661,6 +705,8 @@ class SharedLog:
         told_at = await self._store_own("state", pack_state(self.node_name, index, checksum))
         await self._until(lambda: self._position.sequence >= told_at)
         mark = self._decoder.marks.get(index) if self._decoder else None
+        if mark is not None:  # on every node, because an uploader of 0.4.0 would not do it
+            await self._repeat_header(mark.position, metadata.format)
         # Before a version entry each node uploads: all are about to stop, and some get killed.
         if mark is None or not (mark.uploader == self.node_name or mark.precedes_version):
             return
@@ -675,10 +721,17 @@ class SharedLog:
                 async with asyncio.timeout(1):
                     await self._until(lambda: len(mark.told) > 1)
         if len(others := mark.comparable(checksum)) == 1 or others.count(checksum) > 1:
-            uploaded = await self._manifest.upload(metadata, directory, mark.position)
+            await self._repeat_header(position := mark.position, metadata.format)
+            uploaded = await self._manifest.upload(metadata, directory, position)
             if self.retention.set_ns:  # a node that begins at this snapshot reads no earlier record
                 await self.store_retention(self.retention)
             await self._manifest.commit(uploaded)
+
+    async def _repeat_header(self, position: Position, format: str) -> None:
+        """Make sure that a node which begins at a snapshot finds the header after it."""
+        if self._header and self._decoder and self._decoder.header_at <= position.sequence:
+            name = _header.name_in(format) or self._header.name
+            await self._tell(pack_header(self._header._replace(name=name)))
 
     async def fetch_snapshot(self, newer_than: LogId, directory: Path) -> SnapshotMetadata | None:
         """Download the newest published snapshot."""
@@ -709,27 +762,34 @@ class SharedLog:
     async def seed(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Begin this log, which must be new, after a snapshot of another one.
 
+        The log serves nobody from now on, until this call or a repetition of it has succeeded.
+
         Raises:
             CommitLogError: it is not new, or the servers refused.
         """
         start = Position(0, metadata.last_included.index)
-        if not self._published and await self._is_unused():
+        name = _header.name_in(metadata.format) or _header.UNNAMED
+        header = Header(name, _header.place_of(self.store), Origin.SEED)
+        if not self._published and await self._is_unused(header):
+            # A node appends its header and then reads the manifest, so one of the two notices.
+            await self._manifest.set_filling(True)
             uploaded = await self._manifest.upload(metadata, directory, start)
-            if await self._is_unused() and await self._manifest.commit(
-                uploaded, only_as_first=True
-            ):
-                return
+            if await self._is_unused(header):
+                await self._store_own("state", pack_header(header))
+                if await self._manifest.commit(uploaded, only_as_first=True):
+                    return
+        await self._manifest.set_filling(False)
         raise CommitLogError(
             f"{self.store.name} is in use; expected a new one. Name another in [log.options]"
         )
 
-    async def _is_unused(self) -> bool:
-        """Tell whether the store has only barriers, as `tail` may leave them."""
+    async def _is_unused(self, own: Header) -> bool:
+        """Tell whether the store has only barriers, and the header of an interrupted seed."""
         tail, place = await self._call("find its end", partial(self.store.tail, Place())), Place()
         with suppress(PurgedError):
             while place.position < tail:
                 for record in await self._call("read the log", partial(self.store.read, place)):
-                    if record.kind != "barrier":
+                    if record.kind != "barrier" and header_in(record) != own:
                         return False
                     place = Place(*record[:2])
             return True

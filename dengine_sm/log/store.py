@@ -38,6 +38,8 @@ __all__ = [
     "StoreFullError",
     "StoreUnavailableError",
     "SupportsGroupTrim",
+    "SupportsOwnLogHint",
+    "SupportsPlace",
 ]
 
 
@@ -111,7 +113,8 @@ class LogStore(Protocol):
     `append` and one `read` at a time. Each may raise `StoreUnavailableError`, and is then repeated.
     Any other `DEngineError` is final, and from `append` it means that this call stored nothing.
 
-    A store may also offer `SupportsGroupTrim` and `dengine_sm.log.contract.SupportsHurry`.
+    A store may also offer `SupportsGroupTrim`, `SupportsOwnLogHint`, `SupportsPlace` and
+    `dengine_sm.log.contract.SupportsHurry`.
     """
 
     @property
@@ -223,6 +226,27 @@ class LogStore(Protocol):
 
     async def describe(self) -> Mapping[str, Any]:
         """Return JSON values for the node's status, such as `size_bytes`; no secret."""
+        ...
+
+
+class SupportsOwnLogHint(Protocol):
+    """A store that tells a refused application how to get a log of its own. Optional."""
+
+    @property
+    def own_log_hint(self) -> str:
+        """An instruction that ends a sentence, such as `add schema=NAME to the URL`."""
+        ...
+
+
+class SupportsPlace(Protocol):
+    """A store with a setting that separates other programs' data, but selects no log. Optional."""
+
+    @property
+    def place(self) -> str:
+        """The setting as `NAME=VALUE`, such as `search_path=staging`; empty if it is not given.
+
+        A log refuses a process whose place differs from the one that it was created for.
+        """
         ...
 
 

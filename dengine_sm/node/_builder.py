@@ -9,6 +9,7 @@ from typing import Any
 
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.deprecation import old_parameters
+from dengine_sm._base.signatures import offered
 from dengine_sm._loader.discovery import installed_spelling
 from dengine_sm._loader.hooks import Backend, LogBackend
 from dengine_sm._loader.load import (
@@ -18,12 +19,14 @@ from dengine_sm._loader.load import (
     named_machine,
     with_installed_names,
 )
-from dengine_sm._loader.source import MachineSource
+from dengine_sm._loader.source import MachineSource, formats_of
 from dengine_sm._urls import located
-from dengine_sm.application import Machine, Part
+from dengine_sm.application import Application, Machine, Part
 from dengine_sm.config import NodeConfig, with_task_switch
 from dengine_sm.contract import StateMachine
 from dengine_sm.errors import ConfigError
+from dengine_sm.log._header import Applicant
+from dengine_sm.log._optional import SupportsHeader
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node._node import Node
 
@@ -82,8 +85,16 @@ class NodeBuilder:
             ConfigError: its options are wrong.
         """
         log = checked_log(self._log, self._config)
-        return Node(
-            self.source(), log, self._config, self._clock, shutdown_event=self._shutdown_event
+        source = self.source()
+        if (owned := offered(log, SupportsHeader)) is not None:
+            owned.open_for(self._applicant(source.sample()))
+        return Node(source, log, self._config, self._clock, shutdown_event=self._shutdown_event)
+
+    def _applicant(self, sample: StateMachine) -> Applicant:
+        classes = sample.versions if isinstance(sample, Application) else {}
+        is_strict = bool(classes) and classes[max(classes)].__is_strict__
+        return Applicant(
+            formats_of(sample), type(sample).__name__, is_strict, self._config.log.create
         )
 
     def source(self) -> MachineSource:

@@ -22,6 +22,7 @@ from dengine_sm._format_names import check_readable, is_older
 from dengine_sm._loader.capabilities import Capabilities, Renewals, engine_of
 from dengine_sm._loader.source import MachineSource as MachineSource  # plugins import it from here
 from dengine_sm._loader.source import format_of, formats_of
+from dengine_sm._urls import CACHE_NAME
 from dengine_sm.contract import (
     ApplyResult,
     LogId,
@@ -44,7 +45,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import is_full_disk, remove_directory
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._optional import SupportsConversion, SupportsVersions
+from dengine_sm.log._optional import SupportsConversion, SupportsHeader, SupportsVersions
 from dengine_sm.log._version_entries import first_change, reserved_in
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog, SupportsSegments
 from dengine_sm.node import _formats as formats
@@ -196,7 +197,9 @@ class MachineManager:
         elif is_embedded:
             formats.refuse_foreign(path)
         if has_machine:
-            check_formats(self._source, path)
+            # A cache says nothing about the log that is at its URL now; the header does.
+            asks_log = CACHE_NAME.fullmatch(path.name) and offered(self._log, SupportsHeader)
+            check_formats(self._source, path, checks_kind=not asks_log)
         return is_old and is_embedded
 
     async def open(self) -> None:
@@ -684,14 +687,14 @@ def versions_of(
     return Versions(machine, recorded, naming.named_version)
 
 
-def check_formats(source: MachineSource, data_dir: Path) -> None:
+def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = True) -> None:
     """Refuse a directory with a format that the node or its machine does not read."""
     if not (stored := formats.stored_formats(data_dir)):
         return
     readable = source.formats()
     for path, name in stored.items():
         check_readable(path, name, readable)
-    if source.survives is Survives.NOTHING or stored_by(data_dir) != source.name:
+    if checks_kind and (source.survives is Survives.NOTHING or stored_by(data_dir) != source.name):
         _check_kind(readable, source, data_dir, stored.get(data_dir / "STATE", ""))
 
 

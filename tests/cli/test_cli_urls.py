@@ -349,6 +349,55 @@ def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
 
 
 @pytest.mark.slow
+def test_every_log_refuses_another_application_and_names_the_remedy(any_url, monkeypatch):
+    with on_host("laptop", any_url):
+        pass
+    remedy = "of 'machine Club'.* of its own, .*(schema=NAME|/PREFIX|/STREAM)"
+
+    for host, options in [
+        ("laptop", {}),
+        ("b", {}),
+        ("b", {"host": False}),
+        ("b", {"readonly": True}),
+    ]:
+        monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path(host).absolute()))
+        with pytest.raises(DEngineError, match=remedy), connect(Other, any_url, **options):
+            pass
+
+
+@pytest.mark.slow
+def test_another_search_path_neither_reads_nor_moves_the_log(url):
+    production, staging = (f"{url}&options=-csearch_path%3D{one}" for one in ("live", "staging"))
+    with on_host("one", production) as club:
+        fill(club)
+
+    for options in ({}, {"readonly": True}):
+        with pytest.raises(DEngineError, match="=staging"), connect(Club, staging, **options):
+            pass
+    assert "schema=NAME" in cli("move", staging, "back", code=3).stderr
+    assert len(lines("history", "--from", url, "--command", "join")) == 1
+
+
+@pytest.mark.slow
+def test_a_log_serves_nobody_until_its_move_has_finished(data, any_url, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(move, "seed_log", interrupt)
+        cli("move", data, any_url, code=130)
+    for options in ({}, {"create": False}, {"host": False}, {"readonly": True}):
+        with pytest.raises(DEngineError, match="being filled"), connect(Club, any_url, **options):
+            pass
+    assert "being filled" in cli("history", "--from", any_url, code=4).stderr
+
+    cli("move", data, any_url)
+
+    with on_host("one", any_url) as club:
+        assert club.query(Club.names) == ["ada"]
+
+
+@pytest.mark.slow
 def test_a_move_refuses_what_is_in_use_or_has_data(data, url, monkeypatch):
     monkeypatch.setattr(move, "_FADE_S", 0)
     with connect(Club, "./data") as club:

@@ -114,6 +114,7 @@ class EtcdStore:
 
     def __init__(self, options: EtcdLogOptions) -> None:
         self.name = f"the etcd log {options.prefix!r}"
+        self.own_log_hint = "name another prefix as the URL's path, as in etcd://HOST/PREFIX"
         self.max_record_bytes = options.max_request_bytes - _REQUEST_BYTES
         self.max_bytes = options.quota_bytes // 4  # the rest is for snapshots and history
         self._options, self._root = options, f"{options.prefix}@".encode()

@@ -55,6 +55,7 @@ class NatsStore:
         self._options, self._name = options, options.stream
         self._blobs = f"{options.stream}-snapshots"
         self.name = f"the stream {self._name!r}"
+        self.own_log_hint = "name another stream as the URL's path, as in nats://HOST/STREAM"
         self.max_bytes = math.inf
         self.elapsed_ms: Callable[[], int] | None = None
         """This node's clock, if it is known better than from its announcements."""

@@ -1,0 +1,157 @@
+"""The header of a shared log: whose data it holds, and the place that it was created for.
+
+It is a `state` record, which earlier releases ignore. The first one after the newest published
+snapshot counts, so the log's order decides between nodes that start together. Nodes repeat it
+after each mark, because the records before a snapshot get trimmed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+import attrs
+
+from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.signatures import offered
+from dengine_sm._format_names import is_built_in
+from dengine_sm.errors import CommitLogError, ConfigError
+from dengine_sm.log._records import Header, Origin, format_in, header_in
+from dengine_sm.log.store import LogStore, Place, Record, SupportsOwnLogHint, SupportsPlace
+
+UNNAMED = "class "
+"""Precedes the class of a custom machine that has no `snapshot_format`."""
+
+
+@attrs.frozen
+class Applicant:
+    """The application that opens a log."""
+
+    formats: Sequence[str]
+    """The snapshot formats that it reads; it writes the first."""
+    class_name: str
+    is_strict: bool = False
+    may_create: bool = True
+
+    @property
+    def name(self) -> str:
+        """What a header calls it."""
+        return name_in(self.formats[0]) or UNNAMED + self.class_name
+
+    def reads(self, name: str) -> bool:
+        """Tell whether the data of this name is its own."""
+        return name == self.name or name in map(name_in, self.formats)
+
+
+class Found(NamedTuple):
+    """What the records after a snapshot say about their owner."""
+
+    header: Header | None
+    first_format: str
+    """That of the first node with a URL; 0.4.0 records it."""
+    is_empty: bool
+    """Whether there is neither a snapshot nor a record of a node."""
+    end: Place
+    """Up to where they were read."""
+
+
+def name_in(format: str) -> str:
+    """Return what all versions of a snapshot format have in common."""
+    return format.partition("/")[0]
+
+
+def place_of(store: LogStore) -> str:
+    """Return the place that a store was configured for; empty if it names none."""
+    placed = offered(store, SupportsPlace)
+    return placed.place if placed else ""
+
+
+async def find_header(
+    read: Callable[[Place], Awaitable[Sequence[Record]]], start: int | None, tail: int
+) -> Found:
+    """Read up to the first header, or else to `tail`; `start` is None without a snapshot."""
+    place, format, is_empty = Place(start or 0), "", start is None
+    while place.position < tail:
+        for record in await read(place):
+            place = Place(*record[:2])
+            if header := header_in(record):
+                # A seed writes its header just before it publishes the snapshot.
+                return Found(header, format, is_empty and header.origin == Origin.SEED, place)
+            format, is_empty = format or format_in(record), is_empty and record.kind == "barrier"
+    return Found(None, format, is_empty, place)
+
+
+def header_for(found: Found, applicant: Applicant, store: LogStore, format: str) -> Header:
+    """Return the header for a log without one, given the format of its newest snapshot."""
+    name = name_in(format or found.first_format) or applicant.name
+    return Header(name, place_of(store), Origin.NODE if found.is_empty else Origin.EARLIER)
+
+
+def refuse_empty(found: Found, store: LogStore) -> None:
+    """Refuse a log that exists only because a seed or a first start is about to fill it."""
+    if found.is_empty:
+        raise CommitLogError(
+            f"{store.name} has no data yet, and beginning it is forbidden here; check the URL, "
+            "finish the 'dengine-sm move' or 'cluster seed' into it, or let a service create it"
+        )
+
+
+def check_name(header: Header, applicant: Applicant, store: LogStore, format: str) -> None:
+    """Refuse another application, given the format of the newest snapshot, if any.
+
+    Raises:
+        ConfigError: the log holds the data of another application.
+    """
+    # A custom machine may take a new name, which the header gets at the next snapshot.
+    if applicant.reads(header.name) or (format and applicant.reads(name_in(format))):
+        return
+    name, own = name_in(format) or header.name, applicant.name
+    text = f"{store.name} holds the data of {name!r}, but this process runs {own!r}. "
+    text += f"To give it a log of its own, {_hint(store)}"
+    is_certain = bool(format) or header.origin != Origin.EARLIER
+    if name.startswith("machine ") and own.startswith("machine "):
+        text += f". A class that was renamed needs data_name={name.partition(' ')[2]!r}"
+    elif not (is_built_in(f"{name}/") or is_built_in(f"{own}/")):
+        if name == UNNAMED:  # a seed knows no class
+            return
+        if name.startswith(UNNAMED):
+            text += ". Only a snapshot_format tells a renamed class from another application"
+            is_certain = False
+        else:
+            text += ". A machine that was renamed lists its earlier format in readable_formats"
+    if is_certain:
+        raise ConfigError(text)
+    warn_once("dengine_sm.log", "%s", text)
+
+
+def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> None:
+    """Refuse a process that names another place than the log was created for.
+
+    If only one of the two names a place, the other may mean the same by default: that is a doubt.
+
+    Raises:
+        ConfigError: the places differ.
+    """
+    if (place := place_of(store)) == header.place:
+        return
+    is_earlier = header.origin == Origin.EARLIER
+    text = (
+        f"{store.name} {'is also used' if is_earlier else 'was created'} with "
+        f"{header.place or 'no ' + _setting(place)}, but this URL has "
+        f"{place or 'no ' + _setting(header.place)}, which selects the same log. For separate "
+        f"data, {_hint(store)}; to share the data, give all processes the same setting"
+    )
+    if place and header.place and not is_earlier:
+        raise ConfigError(text)
+    if is_strict and not is_earlier:
+        raise ConfigError(f"{text} (refused because of strict=True)")
+    warn_once("dengine_sm.log", "%s", text)
+
+
+def _setting(place: str) -> str:
+    return place.partition("=")[0]
+
+
+def _hint(store: LogStore) -> str:
+    hinting = offered(store, SupportsOwnLogHint)
+    return hinting.own_log_hint if hinting else "name another log in its URL or [log.options]"
