@@ -193,6 +193,8 @@ class SharedLog:
                 _header.check_name(header, applicant, self.store, format)
                 if found.header:
                     _header.check_place(header, self.store, is_strict=applicant.is_strict)
+                # A node that cannot read the snapshot is about to stop, and must change nothing.
+                if found.header or (format and format not in applicant.formats):
                     self._header = header
                     return
                 # The next round sees whether another node, or a seed, has come first.

@@ -214,7 +214,7 @@ async def test_an_interrupted_seed_keeps_nodes_out_and_resumes(site, snapshot, m
     async def interrupt(*_, **__):
         raise OSError("killed")
 
-    with monkeypatch.context() as patch, pytest.raises(OSError, match="killed"):  # noqa: PT012
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="killed"):
         patch.setattr(SnapshotManifest, step, interrupt)
         await seed_log(site.log("production"), snapshot)
     with pytest.raises(CommitLogError, match=r"still being filled.*repeat it"):

@@ -9,7 +9,7 @@ from support.polling import until_async
 from support.wallets import crash, node_of, rows, total, wallet
 
 from dengine_sm import NotRunningError, ProposalOutcomeUnknown, Survives
-from dengine_sm.errors import UpgradeRequiredError
+from dengine_sm.errors import ConfigError, UpgradeRequiredError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
 
@@ -146,7 +146,8 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
     await service.propose(b"1")
 
     await (await start("tool", wallet(2), is_visitor=True)).stop()
-    await (await start("other", wallet(1, snapshot_format="other/1"))).stop()
+    with pytest.raises(ConfigError, match="holds the data of 'wallet'"):
+        await start("other", wallet(1, snapshot_format="other/1"))
 
     assert (await service.propose(b"1")).index == 2
     assert service.status().snapshot is None
