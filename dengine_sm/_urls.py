@@ -146,6 +146,13 @@ def make_private(root: Path) -> None:
 
 
 def _key_in(root: Path) -> bytes:
+    for _ in range(2):
+        with suppress(FileNotFoundError):  # the caches may be deleted at any time
+            return _read_or_create_key(root)
+    return _read_or_create_key(root)
+
+
+def _read_or_create_key(root: Path) -> bytes:
     make_private(root)
     if not (path := root / "key").exists():
         # A rename would let the last of several starting workers replace the key of the first.

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.loop_thread import LoopThread, too_late
+from dengine_sm._connect.causes import add_cause
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm._connect.local_reads import LocalReader
 from dengine_sm._connect.router import FINISH_S, Router, failure
@@ -17,6 +18,8 @@ from dengine_sm.client._client import send_keyed
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.node._session import awaits_deploy
+
+T = TypeVar("T")
 
 _SOCKETS = 32
 """So many blocking callers at a time use the command socket; further ones go through the router."""
@@ -33,12 +36,37 @@ class Dispatcher(LoopThread):
     def __init__(self, router: Router, local: LocalReader | None) -> None:
         super().__init__("the connection was closed")
         self.router, self.hosting, self.local = router, router.hosting, local
+        self._directory = self.hosting.directory if self.hosting else None
         path = self.hosting and str(self.hosting.directory.command_socket)
         self._sockets = [CommandClient(path, router.timeout_s) for _ in range(_SOCKETS) if path]
         self._idle = [*self._sockets]
         self._is_closing = False
         self.start()
         self.call_soon(router.start)
+
+    def run(
+        self,
+        work: Coroutine[Any, Any, T],
+        timeout_s: float | None = None,
+        writes: bool = False,
+        began_s: float | None = None,
+    ) -> T:
+        """Do what `LoopThread.run` does, and name an unreachable log as the cause of an error."""
+        try:
+            return super().run(work, timeout_s, writes, began_s)
+        except ClientError as exc:
+            add_cause(exc, self._directory)
+            raise
+
+    async def run_async(
+        self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, writes: bool = False
+    ) -> T:
+        """Do the same without blocking the caller's event loop."""
+        try:
+            return await super().run_async(work, timeout_s, writes)
+        except ClientError as exc:
+            add_cause(exc, self._directory)
+            raise
 
     def execute(self, fields: list[Any], key: str, suffix: bytes, is_task: bool) -> ApplyResult:
         """Do what `Router.execute` does, for a caller that blocks."""
@@ -54,6 +82,9 @@ class Dispatcher(LoopThread):
                     return result
             work = router.execute(fields, key, suffix, is_task)
             return self.run(work, router.timeout_s, True, began_s)
+        except ClientError as exc:  # also of the command socket
+            add_cause(exc, self._directory)
+            raise
         finally:
             if socket is not None:
                 self._idle.append(socket)

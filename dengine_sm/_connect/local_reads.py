@@ -28,6 +28,7 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
+from dengine_sm._connect.causes import add_cause
 from dengine_sm._connect.errors import NotLocalError, TooLargeError
 from dengine_sm._connect.follower_view import LogTail, TailedState
 from dengine_sm._connect.host_link import HostLink, HostTail
@@ -154,6 +155,7 @@ class LocalReader:
                     raise_interruption(exc)
                     if hosting is None:
                         raise
+                    add_cause(exc, self._directory)
                     attempts -= 1
                     self._recover(exc, source, attempts)
         finally:
@@ -173,7 +175,8 @@ class LocalReader:
             async with asyncio.timeout(timeout_s if self._hosting else None):
                 return await self._threads.run(partial(copy_context().run, contained, run, query))
         except TimeoutError:
-            raise too_late(timeout_s, False) from None
+            add_cause(error := too_late(timeout_s, False), self._directory)
+            raise error from None
         finally:
             del self.running[token]
 

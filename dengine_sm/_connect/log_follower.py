@@ -13,7 +13,7 @@ from functools import partial
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm._base.scratch import scratch_directory
-from dengine_sm._base.signatures import offered
+from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.replica import replayed
 from dengine_sm._history.shared_log import unopened_log
@@ -152,7 +152,8 @@ class LogFollower:
                     term = (await store.open(identity)).created_s
             except TimeoutError:
                 text = f"cannot open {store.name}: no answer within {self._timeout_s:g} s"
-                raise CommitLogError(text) from None
+                cause = str(attribute(log, "open_failure") or "").removeprefix(store.name)
+                raise CommitLogError(text + cause) from None
             self._identity = identity
             await self._check_furthest(store, retry)
             manifest = SnapshotManifest(store, retry)

@@ -20,7 +20,7 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.log._header import Found, check_place, find_header, place_of
-from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._local_metadata import LocalMetadata, readable
 from dengine_sm.log._optional import SupportsIdentity, SupportsLogStore
 from dengine_sm.log._records import (
     SEAL,
@@ -152,8 +152,8 @@ class OnServers:
     def describe(self) -> dict[str, Any]:
         """Return what a node's status has of the log."""
         nodes = [
-            {"node": name, "address": address, "unread_messages": max(0, self._tail - position)}
-            for name, address, position, _ in self.nodes()
+            {"node": readable(name), "address": address, "unread_messages": max(0, self._tail - at)}
+            for name, address, at, _ in self.nodes()
         ]
         return {**self._call("describe the log", self._store.describe), "nodes": nodes}
 

@@ -14,7 +14,7 @@ import attrs
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import offered
-from dengine_sm._format_names import is_built_in
+from dengine_sm._format_names import is_built_in, is_older
 from dengine_sm.errors import CommitLogError, ConfigError
 from dengine_sm.log._records import Header, Origin, format_in, header_in
 from dengine_sm.log.store import LogStore, Place, Record, SupportsOwnLogHint, SupportsPlace
@@ -41,6 +41,10 @@ class Applicant:
     def reads(self, name: str) -> bool:
         """Tell whether the data of this name is its own."""
         return name == self.name or name in map(name_in, self.formats)
+
+    def is_too_old_for(self, format: str) -> bool:
+        """Tell whether a later release has written its data in this format."""
+        return is_built_in(format) and is_older(self.formats[0], format)
 
 
 class Found(NamedTuple):

@@ -4,22 +4,34 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import suppress
+from pathlib import Path
 
 _OUTAGE_S = 3.0
+_NOTE = "outage.tmp"
+"""With this suffix, the file does not count as data."""
 
 logger = logging.getLogger("dengine_sm.log")
 
 
 class Outage:
-    """Tells whether reading or announcing has failed for some seconds."""
+    """Tells whether reading or announcing has failed for some seconds.
 
-    def __init__(self) -> None:
+    Args:
+        data_dir: of the node, whose other processes read the latest cause there.
+    """
+
+    def __init__(self, data_dir: Path | None = None) -> None:
+        self.cause = ""
+        """Of the latest failure, also the first; empty while the store is reached."""
+        self._data_dir = data_dir
         self.reason = ""
         """Empty while the store is reached."""
         self._since_s: dict[str, float] = {}
 
     def failed(self, activity: str, began_s: float, cause: str) -> None:
         """Note a failure; one alone may come from a process that was paused."""
+        self.note(cause)
         since_s = self._since_s.get(activity)
         if since_s is None:
             self._since_s[activity] = began_s
@@ -30,6 +42,25 @@ class Outage:
 
     def succeeded(self, activity: str) -> None:
         """Note a success."""
-        if self._since_s.pop(activity, None) is not None and self.reason and not self._since_s:
-            logger.info("this node reaches the log again")
-            self.reason = ""
+        if self._since_s.pop(activity, None) is not None and not self._since_s:
+            self.note("")
+            if self.reason:
+                logger.info("this node reaches the log again")
+                self.reason = ""
+
+    def note(self, cause: str) -> None:
+        """Keep why the store is out of reach; an empty cause says that it answers."""
+        if cause != self.cause and self._data_dir is not None:
+            with suppress(OSError):  # it only improves messages
+                if cause:
+                    (self._data_dir / _NOTE).write_text(cause, "utf-8", "replace")
+                else:
+                    (self._data_dir / _NOTE).unlink()
+        self.cause = cause
+
+
+def noted_cause(data_dir: Path) -> str:
+    """Return why the node of a directory does not reach its log; empty if it does."""
+    with suppress(OSError):
+        return (data_dir / _NOTE).read_text("utf-8", "replace")
+    return ""

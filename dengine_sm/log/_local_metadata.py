@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import socket
 import zlib
@@ -32,6 +33,11 @@ def unknown_format(what: str, observed: object, expected: str) -> CommitLogError
         f"{what} has the format {observed!r:.80}, expected {expected!r}: a newer release or "
         "another program wrote it; it was left unchanged"
     )
+
+
+def readable(node: str) -> str:
+    """Return a node's name without that of its cache directory, which 0.4.0 has put there."""
+    return re.sub(r"/cache-[0-9a-f]{20}-(visitor-)?", lambda m: "/script-" if m[1] else "/", node)
 
 
 class LocalMetadata:
@@ -59,7 +65,7 @@ class LocalMetadata:
         if not path.exists():
             make_directory(directory)
             name = f"{socket.gethostname()}/{directory.parent.name}-{secrets.token_hex(3)}"
-            write_file(path, name.encode())
+            write_file(path, readable(name).encode())
         self.node = read_file(path).decode()
         with storage_errors(directory, "open"):
             self._fd = os.open(directory / "PLACE", os.O_WRONLY | os.O_CREAT, 0o600)

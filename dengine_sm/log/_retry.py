@@ -48,20 +48,21 @@ class RetryPolicy:
             InDoubtError: an attempt may have been carried out.
             DEngineError: no attempt was carried out.
         """
-        backoff, doubt = Backoff(PAUSE_S, timeout_s=self.timeout_s), False
+        backoff, doubt, earlier = Backoff(PAUSE_S, timeout_s=self.timeout_s), False, ""
         while not self.is_closed:
             try:
                 async with asyncio.timeout_at(None if may_be_long else backoff.deadline_s):
                     return await attempt()
             except StoreUnavailableError as exc:
-                doubt |= exc.is_in_doubt
+                doubt, earlier = doubt or exc.is_in_doubt, f", after: {exc}"
                 if may_be_long and not backoff.failures:
                     backoff = Backoff(PAUSE_S, timeout_s=self.timeout_s)
                 # An attempt that the deadline cut short would be in doubt.
                 if backoff.left_s() < min(1, self.timeout_s / 2):
                     raise _failure(what, exc, doubt) from exc
             except TimeoutError as exc:
-                raise _failure(what, f"no answer within {self.timeout_s:g} s", True) from exc
+                cause = f"no answer within {self.timeout_s:g} s{earlier}"
+                raise _failure(what, cause, True) from exc
             except DEngineError as exc:
                 if doubt and not (may_be_long or isinstance(exc, DataLossError)):
                     raise _failure(what, exc, doubt) from exc

@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from dengine_sm._base.clock import LogClock
 from dengine_sm._base.retries import sleep
@@ -36,7 +36,7 @@ from dengine_sm.errors import (
 from dengine_sm.log import _header
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._health import Outage
-from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._local_metadata import LocalMetadata, readable
 from dengine_sm.log._records import (
     Header,
     Origin,
@@ -71,6 +71,8 @@ from dengine_sm.log.store import (
 )
 
 __all__ = ["SharedLog"]
+
+T = TypeVar("T")
 
 _OVERHEAD_BYTES = 16 << 10
 """More than what a record has beside its commands."""
@@ -129,28 +131,29 @@ class SharedLog:
         self._logged_divergence = ""
         self._applicant: _header.Applicant | None = None
         self._header: Header | None = None
+        self.open_failure = ""
+        """What the latest attempt to connect was waiting for when it ended."""
 
     # Life
 
     def open_for(self, applicant: _header.Applicant) -> None:
         """Make `open` refuse a log that is not this application's, or is still being filled."""
-        self._applicant = applicant
+        self._applicant, self._outage = applicant, Outage(self._directory.parent)
 
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Connect, and find or make the log."""
         self._clock, self._retry = clock, RetryPolicy(self._timeout_s)
         self._manifest = SnapshotManifest(self.store, self._retry, self.count_retained)
         self._progress, self._appending = asyncio.Event(), asyncio.Lock()
-        self._announce_now, self._outage = asyncio.Event(), Outage()
+        self._announce_now = asyncio.Event()
+        self._outage = Outage(self._directory.parent if self._applicant else None)
         self._loss: DataLossError | None = None
         self._beating: asyncio.Task[None] | None = None
         self._metadata = metadata = await in_thread(LocalMetadata, self._directory)
         self._sent.clear()
         self._is_open, self._expected = True, metadata.identity or self._expected
         try:
-            self._identity = await self._retry.call(
-                f"open {self.store.name}", self._open_store, may_be_long=True
-            )
+            self._identity = await self._reach(self._retry, self._open_store)
             if self._expected not in ("", self._identity.text):
                 raise self._foreign("this node's data")
             if not metadata.identity:
@@ -182,6 +185,8 @@ class SharedLog:
             self._published = published = await self._manifest.published()
             start = published[0].position.sequence if published else None
             format = published[0].metadata.format if published else ""
+            if applicant.is_too_old_for(format):
+                return  # the node refuses that snapshot, and leaves the log unchanged
             tail = await self._call("find the end of the log", partial(self.store.tail, Place()))
             try:
                 found = await _header.find_header(self._read_or_fail, start, tail)
@@ -193,8 +198,6 @@ class SharedLog:
                 _header.check_name(header, applicant, self.store, format)
                 if found.header:
                     _header.check_place(header, self.store, is_strict=applicant.is_strict)
-                # A node that cannot read the snapshot is about to stop, and must change nothing.
-                if found.header or (format and format not in applicant.formats):
                     self._header = header
                     return
                 # The next round sees whether another node, or a seed, has come first.
@@ -232,9 +235,26 @@ class SharedLog:
             finally:
                 await self.store.close()
 
-        retry = RetryPolicy(self._timeout_s)
-        self._expected = await retry.call(f"open {self.store.name}", look, may_be_long=True)
+        self._expected = await self._reach(RetryPolicy(self._timeout_s), look)
         return self._expected
+
+    async def _reach(self, retry: RetryPolicy, connect: Callable[[], Awaitable[T]]) -> T:
+        """Connect, and note why that takes long: a caller's timeout may be shorter than ours."""
+        name, outage = self.store.name, self._outage
+
+        async def attempt() -> T:
+            try:
+                return await connect()
+            except StoreUnavailableError as exc:
+                outage.note(f"{name}: {exc}")
+                raise
+
+        outage.note(f"{name}: its servers have not answered")
+        try:
+            return await retry.call(f"open {name}", attempt, may_be_long=True)
+        finally:
+            self.open_failure = outage.cause
+            outage.note("")
 
     async def _open_store(self) -> Identity:
         try:
@@ -256,6 +276,7 @@ class SharedLog:
         try:
             await self.store.close()
         finally:
+            self._outage.note("")
             await in_thread(self._metadata.close)
 
     async def _call(self, what: str, call: Callable[[], Awaitable[Any]]) -> Any:
@@ -365,7 +386,7 @@ class SharedLog:
 
     @property
     def node_name(self) -> str:
-        """Host and data directory, with some random digits that the directory keeps."""
+        """Host and data directory, unless that is a cache, with some random digits that the directory keeps."""
         return self._metadata.node
 
     @property
@@ -808,8 +829,8 @@ class SharedLog:
             raise CommitLogError(f"the servers of {self.store.name} do not answer") from None
         last = max([self._position.sequence, *(one.position for one in members)])
         nodes = [
-            {"node": one.name, "address": one.address, "unread_messages": last - one.position}
-            for one in members
+            {"node": readable(name), "address": address, "unread_messages": last - position}
+            for name, address, position, _ in members
         ]
         alarm = {"divergence": divergence} if (divergence := self.divergence) else {}
         return {**described, "nodes": nodes, **alarm}

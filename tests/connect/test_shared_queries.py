@@ -268,7 +268,7 @@ def test_a_read_only_url_shows_the_past_and_refuses_another_application(cluster,
     cluster.by_url().execute(Notes.add)
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(cluster.root / "elsewhere"))
     assert cluster.by_url(readonly=True, at="now").query(Notes.count) == 1
-    with pytest.raises(ConfigError, match="of 'machine Notes', but .* 'machine Other'"):
+    with pytest.raises(ConfigError, match=r"of 'machine Notes', but .* 'machine Other'"):
         cluster.by_url(Other, readonly=True)
 
 

@@ -1,0 +1,20 @@
+"""Adds to a call's error that the log's servers are out of reach.
+
+A call may time out in any process and at any step, while only the node knows why it waits.
+"""
+
+from __future__ import annotations
+
+from dengine_sm._connect.target import Directory
+from dengine_sm.errors import ClientError
+from dengine_sm.log._health import noted_cause
+
+
+def add_cause(error: BaseException, directory: Directory | None) -> None:
+    """Extend the message of a call that has got no result, unless it names the cause already."""
+    if not isinstance(error, ClientError) or directory is None or directory.has_own_log:
+        return
+    if error.code in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "UNKNOWN"):
+        cause = noted_cause(directory.path)
+        if cause.partition(": ")[2] not in str(error):
+            error.args = (f"{error}; {cause}",)

@@ -1,0 +1,91 @@
+"""Every call on a URL names servers that are out of reach as the cause of its error."""
+
+import asyncio
+import socket
+import sys
+from contextlib import suppress
+from functools import partial
+
+import pytest
+from connect.test_urls import Counter, on, url  # noqa: F401 - fixtures
+from support.polling import until
+
+from dengine_sm import ClientError, DEngineError, connect_async
+from dengine_sm.log._local_metadata import readable
+from dengine_sm.log.store import StoreUnavailableError
+
+# ruff: noqa: F811 - the fixtures
+
+pytestmark = pytest.mark.slow
+CAUSE = "the connection was refused"
+
+
+@pytest.fixture
+def unplug(on, monkeypatch):
+    """Returns a function that makes every call of the store fail, and one that ends this."""
+    with on("elsewhere") as first:
+        first.execute(Counter.add)
+
+    async def refuse(*_):
+        raise StoreUnavailableError(CAUSE, is_in_doubt=False)
+
+    with pytest.MonkeyPatch.context() as patch:
+
+        def unplug():
+            for name in ("open", "append", "read", "tail", "announce", "members"):
+                patch.setattr(sys.modules["lite_log"].Store, name, refuse)
+            return patch.undo
+
+        yield unplug
+
+
+def has_opened(connection):
+    with suppress(ClientError):  # its timeout is short
+        connection.open()
+        return True
+
+
+def error_of(call, *arguments):
+    with pytest.raises(DEngineError) as caught:
+        call(*arguments)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_the_host_and_its_workers_name_the_cause(on, unplug, tmp_path, has_started):
+    workers = [on("a", timeout_s=0.3), on("a", timeout_s=0.3)]
+    for one in workers * has_started:
+        until(partial(has_opened, one))
+    plug_in = unplug()
+    error_of(workers[0].execute, Counter.add)
+    until(lambda: any(CAUSE in one.read_text() for one in tmp_path.glob("a/*/*/outage.tmp")))
+
+    for one in workers:
+        assert error_of(one.execute, Counter.add).count(CAUSE) == 1
+        assert error_of(one.query, Counter.read).count(CAUSE) == 1
+    if not has_started:
+        assert CAUSE in error_of(workers[0].status)
+
+    plug_in()
+    until(lambda: not [*tmp_path.glob("a/*/*/outage.tmp")])
+
+
+def test_readers_scripts_and_awaited_calls_name_the_cause(on, url, unplug):
+    awaited, plug_in = connect_async(Counter, url, timeout_s=1), unplug()
+
+    assert CAUSE in error_of(on("a", readonly=True, timeout_s=1).query, Counter.read)
+    assert CAUSE in error_of(on("b", host=False, timeout_s=1).execute, Counter.add)
+    assert CAUSE in error_of(asyncio.run, awaited.query(Counter.read))
+    plug_in()
+    asyncio.run(awaited.close())
+
+
+def test_the_status_shows_nodes_by_their_hosts(on):
+    on("a").execute(Counter.add)
+    (script := on("b", host=False)).execute(Counter.add)
+
+    names = [one["node"] for one in script.status()["shared_log"]["nodes"]]
+
+    host = socket.gethostname()
+    assert sorted(name[:-6] for name in names) == [f"{host}/", f"{host}/script-"]
+    assert readable(f"web-1/cache-{'0' * 20}-3fa9c1") == "web-1/3fa9c1"  # a node of 0.4.0
