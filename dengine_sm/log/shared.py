@@ -386,7 +386,7 @@ class SharedLog:
 
     @property
     def node_name(self) -> str:
-        """Host and data directory, unless that is a cache, with some random digits that the directory keeps."""
+        """Host, data directory unless it is a cache, and random digits that the directory keeps."""
         return self._metadata.node
 
     @property

@@ -3,8 +3,9 @@
 import asyncio
 import socket
 import sys
+import threading
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
 
 import pytest
 from connect.test_urls import Counter, on, url  # noqa: F401 - fixtures
@@ -22,21 +23,25 @@ CAUSE = "the connection was refused"
 
 @pytest.fixture
 def unplug(on, monkeypatch):
-    """Returns a function that makes every call of the store fail, and one that ends this."""
+    """Calling it makes every call of the store fail, and returns what ends this."""
     with on("elsewhere") as first:
         first.execute(Counter.add)
 
-    async def refuse(*_):
-        raise StoreUnavailableError(CAUSE, is_in_doubt=False)
+    store, is_out = sys.modules["lite_log"].Store, threading.Event()
 
-    with pytest.MonkeyPatch.context() as patch:
+    def failing(method):
+        @wraps(method)
+        async def call(*arguments):
+            if is_out.is_set():
+                raise StoreUnavailableError(CAUSE, is_in_doubt=False)
+            return await method(*arguments)
 
-        def unplug():
-            for name in ("open", "append", "read", "tail", "announce", "members"):
-                patch.setattr(sys.modules["lite_log"].Store, name, refuse)
-            return patch.undo
+        return call
 
-        yield unplug
+    for name in ("open", "append", "read", "tail", "announce", "members"):
+        monkeypatch.setattr(store, name, failing(getattr(store, name)))
+    yield lambda: is_out.set() or is_out.clear
+    is_out.clear()
 
 
 def has_opened(connection):
