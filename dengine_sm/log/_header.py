@@ -111,7 +111,7 @@ def check_name(header: Header, applicant: Applicant, store: LogStore, format: st
         return
     name, own = name_in(format) or header.name, applicant.name
     text = f"{store.name} holds the data of {name!r}, but this process runs {own!r}. "
-    text += f"To give it a log of its own, {_hint(store)}"
+    text += f"To give it a log of its own, {own_log_hint(store)}"
     is_certain = bool(format) or header.origin != Origin.EARLIER
     if name.startswith("machine ") and own.startswith("machine "):
         text += f". A class that was renamed needs data_name={name.partition(' ')[2]!r}"
@@ -143,7 +143,7 @@ def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> 
         f"{store.name} {'is also used' if is_earlier else 'was created'} with "
         f"{header.place or 'no ' + _setting(place)}, but this URL has "
         f"{place or 'no ' + _setting(header.place)}, which selects the same log. For separate "
-        f"data, {_hint(store)}; to share the data, give all processes the same setting"
+        f"data, {own_log_hint(store)}; to share the data, give all processes the same setting"
     )
     if place and header.place and not is_earlier:
         raise ConfigError(text)
@@ -156,6 +156,7 @@ def _setting(place: str) -> str:
     return place.partition("=")[0]
 
 
-def _hint(store: LogStore) -> str:
+def own_log_hint(store: object) -> str:
+    """Return how an application gets a log of its own, as the end of a sentence."""
     hinting = offered(store, SupportsOwnLogHint)
     return hinting.own_log_hint if hinting else "name another log in its URL or [log.options]"
