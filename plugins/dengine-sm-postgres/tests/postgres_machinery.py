@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import tempfile
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 
 import pytest
+from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._local import LocalServer, programs
+from dengine_sm_postgres._store import PostgresStore
 from support import polling
 from support.ports import reserved_ports
 
@@ -68,6 +70,17 @@ class Database:
         """Change a setting of the primary, and wait until it is in force."""
         self.primary.sql(f"ALTER SYSTEM SET {name} = '{value}'", "SELECT pg_reload_conf()")
         until(lambda: self.primary.sql(f"SHOW {name}") == value)
+
+
+@asynccontextmanager
+async def opened(**options):
+    """Yield an open store."""
+    store = PostgresStore(PostgresLogOptions(**options))
+    try:
+        await store.open("")
+        yield store
+    finally:
+        await store.close()
 
 
 @contextmanager

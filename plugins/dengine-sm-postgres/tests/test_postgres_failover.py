@@ -77,9 +77,16 @@ async def test_a_stall_is_reported_with_its_cause(pair, tmp_path, caplog):
         writing = asyncio.ensure_future(node.propose(put(b"k")))
         try:
             await asyncio.to_thread(until, lambda: "commits wait for a standby" in caplog.text)
+            await asyncio.to_thread(until, lambda: "wait for a standby" in node._core.log.outage)
+            assert "commits wait for a standby" in (await node.describe_log())["error"]
         finally:
             pair.servers[1].send(signal.SIGCONT)
         await writing
+        await asyncio.to_thread(until, lambda: not node._core.log.outage)
+
+        assert "warning" not in await node.describe_log()
+        pair.set("synchronous_standby_names", "")
+        assert "there is no synchronous standby" in (await node.describe_log())["warning"]
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from dengine_sm_postgres._primary import Primary
 from dengine_sm_postgres._store import PostgresStore
 from support.polling import until_async
 
-from dengine_sm import CommitLogError, ConfigError, DataLossError
+from dengine_sm import CommitLogError, ConfigError, DataLossError, DEngineError
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
 from dengine_sm.log.store import Place, StoreUnavailableError
 
@@ -107,8 +107,11 @@ async def test_a_server_that_acknowledges_early_is_refused(database, tmp_path, n
     async with database.node(tmp_path, "running") as running:
         database.set(name, value)
         try:
-            with pytest.raises(CommitLogError, match=f"{name} is {value}"):
-                await running.propose(put(b"k"))
+            # A poll may be refused first, which stops the node.
+            with pytest.raises(DEngineError, match=f"{name} is {value}"):
+                await running.propose(put(b"refused"))
+            stored = f"SELECT count(*) FROM {database.schema}.records WHERE data LIKE '%refused%'"
+            assert database.primary.sql(stored) == "0"
             database.schema += "_new"
             with pytest.raises(CommitLogError, match=f"{name} is {value}"):
                 await database.node(tmp_path).start()

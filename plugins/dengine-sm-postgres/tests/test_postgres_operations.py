@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import signal
 import socket
-from contextlib import asynccontextmanager
 
 import pytest
-from dengine_sm_postgres import PostgresLogOptions
-from dengine_sm_postgres._store import PostgresStore
+from postgres_machinery import opened
 
 from dengine_sm import CommitLogError, Machine, command, connect, query
 from dengine_sm.kv import Put, encode_command
@@ -29,16 +27,6 @@ class Shop(Machine):
     @query
     def count(self) -> int:
         return self.sold
-
-
-@asynccontextmanager
-async def opened(**options):
-    store = PostgresStore(PostgresLogOptions(**options))
-    try:
-        await store.open("")
-        yield store
-    finally:
-        await store.close()
 
 
 async def one_chunk():

@@ -73,6 +73,9 @@ class Connection:
         """Whether statements get names, which saves planning them again."""
         self.on_notification: Callable[[int], None] = lambda pid: None
         self.on_warning: Callable[[str], None] = lambda text: None
+        self.on_close: Callable[[], None] = lambda: None
+        self.used_s = 0.0
+        """When it last became idle, by the monotonic clock."""
         self._pgconn, self._loop = pgconn, asyncio.get_running_loop()
         self._owner = os.getpid()
         self._names: dict[str, bytes] = {}
@@ -99,6 +102,7 @@ class Connection:
         self._pgconn.finish()
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(ConnectionError(cause))
+        self.on_close()
 
     async def cancel_and_close(self) -> None:
         """Cancel a running statement, since a backend that waits does not notice a close."""

@@ -37,12 +37,12 @@ _OF_THE_CLIENT = "user", "database user", "client"
 _READ_ONLY = "default_transaction_read_only is on"
 _TIMELINE = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 _SYSTEM = "SELECT system_identifier FROM pg_control_system()"
-_WAITS = """SELECT DISTINCT CASE WHEN wait_event = 'SyncRep'
-    THEN 'commits wait for a standby that synchronous_standby_names requires'
+_NO_STANDBY = "commits wait for a standby that synchronous_standby_names requires"
+_WAITS = f"""SELECT DISTINCT CASE WHEN wait_event = 'SyncRep' THEN '{_NO_STANDBY}'
     ELSE 'statements wait for a lock (' || wait_event || ') of process '
         || array_to_string(pg_blocking_pids(pid), ', ') END
     FROM pg_stat_activity WHERE usename = session_user AND datname = current_database()
-    AND (wait_event = 'SyncRep' OR wait_event_type = 'Lock')"""
+    AND (wait_event = 'SyncRep' OR wait_event_type = 'Lock')"""  # noqa: S608 - a constant
 _END_ABANDONED = f"""SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
     WHERE usename = session_user AND starts_with(query, '{MARK}') AND wait_event_type = 'Client'
     AND state <> 'idle' AND state_change < clock_timestamp() - interval '3 s' AND pid IN (
@@ -53,9 +53,9 @@ _END_ABANDONED = f"""SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activi
 The server has no timeout for that state. Their transactions are rolled back, and then repeated.
 """
 _PROBE_S, _STALLED_S, _IDLE_PROBE_S = 0.1, 0.25, 5.0
-_FIRST_LIMIT_S, _REPORTED_STALL_S, _REPORT_AGAIN_S = 5.0, 2.0, 60.0
+_FIRST_LIMIT_S, _EXAMINED_STALL_S, _REPORTED_STALL_S, _REPORT_AGAIN_S = 5.0, 1.0, 2.0, 60.0
 _CONNECT_S, _FIRST_CONNECT_S, _PROBE_LIMIT_S = 3.0, 10.0, 3.0
-_CONNECTIONS = 5
+_CONNECTIONS, _IDLE_CONNECTIONS, _SURPLUS_S = 5, 2, 2.0
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -65,7 +65,8 @@ class Primary:
 
     Args:
         servers: libpq's parameters, by name.
-        listen: a channel, and what the notifications of other nodes call; None through a pooler.
+        listen: a channel, and what to call when another node has notified it, or a notification
+            may have been missed; None through a pooler.
         timeout_s: of the log; limits the first connection to a server.
     """
 
@@ -79,6 +80,8 @@ class Primary:
         self._timelines: dict[int, int] = {}
         """The highest of each system. pg_upgrade makes a new system, which begins with 1."""
         self._system = 0
+        self.stall = ""
+        """Why commits stall, if a probe has seen them wait for a standby; a caller resets it."""
         self._problems: dict[str, dict[Address, Exception | None]] = {one: {} for one in servers}
         """What the last probe of each address has found; None before the first."""
         self._addresses: dict[str, Address] = {}
@@ -129,13 +132,22 @@ class Primary:
         while self._idle:
             self._idle.pop().close()
 
+    def _close_surplus(self, now_s: float) -> None:
+        """Give back the connections that a burst of calls has left."""
+        while (
+            len(self._idle) > 1
+            and len(self._idle) + len(self._busy) > _IDLE_CONNECTIONS
+            and now_s - self._idle[0].used_s > _SURPLUS_S
+        ):
+            self._idle.pop(0).close()
+
     def _end_later(self, task: asyncio.Task[Any]) -> None:
         self._ending.add(task)
         task.add_done_callback(self._ending.discard)
 
     def _use(self, name: str) -> None:
         self._condemn_all()
-        self.name = name
+        self.name, self.stall = name, ""
         (self._found.set if name else self._found.clear)()
 
     def _report(self, text: str) -> None:
@@ -147,6 +159,11 @@ class Primary:
         if kind not in self._reported_s:
             self._reported_s[kind] = now_s
             logger.warning("%s", text)
+
+    @property
+    def has_sessions(self) -> bool:
+        """Whether notifications arrive, and a statement that waits takes no other client's turn."""
+        return self._listen is not None
 
     def _is_direct(self, name: str) -> bool:
         return self._listen is not None and name not in self._pooled
@@ -202,6 +219,7 @@ class Primary:
         try:
             while True:
                 now_s = time.monotonic()
+                self._close_surplus(now_s)
                 is_due = name != self.name and now_s - asked_s > _IDLE_PROBE_S
                 if is_due or self._stalled_s() > _STALLED_S or not self.name:
                     asked_s = now_s
@@ -266,7 +284,7 @@ class Primary:
             system = await self._optional(name, connection, _SYSTEM)
             if self._is_direct(name) and pid != connection.pid:
                 await self._examine_pooler(name, address, connection)
-            if name == self.name and self._stalled_s() > _REPORTED_STALL_S:
+            if name == self.name and self._stalled_s() > _EXAMINED_STALL_S:
                 await self._examine_stall(name, connection)
         finally:
             connection.close()
@@ -304,7 +322,11 @@ class Primary:
             return 0
 
     async def _examine_stall(self, name: str, connection: Connection) -> None:
-        for (cause,) in await _ask(connection, _WAITS):
+        causes = [cause for (cause,) in await _ask(connection, _WAITS)]
+        self.stall = f"{name}: no answer; {_NO_STANDBY}" if _NO_STANDBY in causes else ""
+        if self._stalled_s() <= _REPORTED_STALL_S:
+            return
+        for cause in causes:
             self._report(f"{name}: {cause}")
         try:
             if await _ask(connection, _END_ABANDONED) != [(0,)]:
@@ -388,7 +410,9 @@ class Primary:
                     await self._configure(name, connection)
                 if self._listen and (self._listening is None or self._listening.is_closed):
                     self._listening, connection.on_notification = connection, self._notify
-                    await connection.execute(f"LISTEN {self._listen[0]}")
+                    channel, connection.on_close = self._listen
+                    await connection.execute(f"LISTEN {channel}")
+                    connection.on_close()  # nobody has listened until now
                 if self._needs_transactions and not self._is_direct(name):
                     await connection.execute(for_transaction(connection.version))
                     rows = await connection.fetch(sql, *arguments)
@@ -413,7 +437,10 @@ class Primary:
         if is_repeated:
             self._limits_s.pop(sql, None)
         # The listener is used first, so that its silent death is noticed like any other.
-        self._idle.insert(len(self._idle) if connection is self._listening else 0, connection)
+        # Then comes the one that was used last, so that the others can be given back.
+        is_under_listener = bool(self._idle) and self._idle[-1] is self._listening
+        self._idle.insert(len(self._idle) - is_under_listener, connection)
+        connection.used_s = time.monotonic()
         return rows
 
     def _condemn(self, connection: Connection, took_s: float) -> None:
@@ -433,6 +460,8 @@ class Primary:
         if state == "25006" and not self._was_writable:
             text += f"; {_READ_ONLY} for this role, which suits only readonly=True"
             is_in_doubt = False
+        if isinstance(error, TimeoutError) and not str(error):
+            text = self.stall or text
         if state == "53300":  # the connections that this node has still work
             self._report(f"{text}; a node uses up to {_CONNECTIONS + 1}")
         elif name == self.name and not isinstance(error, TimeoutError):

@@ -6,21 +6,30 @@ import asyncio
 import logging
 import math
 import time
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping, Sequence
 from typing import Any
 
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.store import Identity, Member, MissingLogError, Place, Record
+from dengine_sm.log.store import (
+    Identity,
+    Member,
+    MissingLogError,
+    Place,
+    Record,
+    StoreUnavailableError,
+)
 from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._dsn import search_path_of, servers_of
+from dengine_sm_postgres._polling import PollSchedule
 from dengine_sm_postgres._primary import MARK, Primary
 from dengine_sm_postgres._schema import creation, upgrade
 from dengine_sm_postgres._settings import FSYNC_OFF_ALLOWED, HEARD
 
 _FORMAT = "postgres-log/1"
-_BUSY_POLL_S, _BUSY_S, _IDLE_POLL_S, _HURRIED_POLL_S = 0.03, 0.05, 0.1, 0.001
-"""Notifications are only hints; none is sent while records follow each other closely."""
+_STALLED_ANNOUNCE_S = 1.5
+"""Less than the log waits for `announce`, so that the error with the cause comes first."""
 _TRIMMED_ROWS = 5000
 
 logger = logging.getLogger("dengine_sm.log")
@@ -36,6 +45,8 @@ class PostgresStore:
         self.name = f"the PostgreSQL log {options.schema!r}"
         self._options, self._servers = options, servers_of(options.dsn)
         self._primary: Primary | None = None
+        self._poll: tuple[Place, asyncio.Task[None]] | None = None
+        """It outlasts a `read` whose records an append has brought."""
         self._statements: dict[str, str] = {}
         """By template."""
 
@@ -50,16 +61,19 @@ class PostgresStore:
         """Tells how an application gets a log of its own."""
         return "add schema=NAME to the URL"
 
-    def _fetch(self, template: str, *arguments: Any) -> Awaitable[list[Any]]:
+    def _connected(self) -> Primary:
         if self._primary is None:
             raise CommitLogError(f"{self.name} is closed")
+        return self._primary
+
+    def _fetch(self, template: str, *arguments: Any) -> Awaitable[list[Any]]:
         if (sql := self._statements.get(template)) is None:
             heard = HEARD
             if self._options.allow_fsync_off:
                 heard += f" AND (SELECT {FSYNC_OFF_ALLOWED} <> '')"
             sql = template.replace("{heard}", heard).replace("{s}", f'"{self._options.schema}"')
             sql = self._statements[template] = MARK + sql
-        return self._primary.fetch(sql, *arguments)
+        return self._connected().fetch(sql, *arguments)
 
     async def _checked(self, sql: str, *arguments: Any) -> list[Any]:
         """Run a statement that has `{ok}` as a condition: the log and its server are sound."""
@@ -79,11 +93,14 @@ class PostgresStore:
         options, self._changed = self._options, asyncio.Event()
         self._ready: dict[Place, Record] = {}
         """Records that came with other answers, by the place before them."""
-        self._last, self._busy_until_s, self._hurried_until_s = 0, 0.0, 0.0
+        self._last = math.inf
+        """The highest position that was heard of since the last poll began; a hint is infinite."""
+        self._schedule, self._own_keys = PollSchedule(), deque[int](maxlen=16)
         self._sharing, self._has_checked_ids = asyncio.Lock(), False
         self._answers: dict[str, tuple[float, list[Any]]] = {}
         """By query: when it began, and its rows."""
-        listen = f'"{options.schema}"', self._changed.set
+        # The functions of every release notify the schema's name with its quotes.
+        listen = f'"""{options.schema}"""', self._hint
         self._primary = Primary(
             self._servers, None if options.pgbouncer else listen, options.timeout_s
         )
@@ -128,6 +145,7 @@ class PostgresStore:
         if primary is not None:
             self._changed.set()
             await primary.close()
+            await self._end_poll()
 
     # Records
 
@@ -139,13 +157,19 @@ class PostgresStore:
                 data = own if data is None else data
                 self._ready[after] = Record(position, key, kind, data, stored_ms)
                 after = Place(position, key)
-        self._last = head[0]
-        if rows or self._last > after.position:
+        last: int = head[0]
+        self._last = max(self._last, last)
+        if rows or last > after.position:
             self._changed.set()
-        return self._last
+        return last
+
+    def _hint(self) -> None:
+        self._last = math.inf
+        self._changed.set()
 
     async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
         """Store a record, and fetch those before it in the same round trip."""
+        self._own_keys.append(key)
         return await self._call(_APPEND, after, key, kind, data, own=data)
 
     async def tail(self, after: Place) -> int:
@@ -153,32 +177,67 @@ class PostgresStore:
         return await self._call(_TAIL, after)
 
     async def read(self, after: Place) -> Sequence[Record]:
-        """Return the records that are at hand; or ask for some, after a notification or a pause."""
-        if after not in self._ready and self._last <= after.position:
-            now_s = time.monotonic()
-            pause_s = _BUSY_POLL_S if now_s < self._busy_until_s else _IDLE_POLL_S
-            pause_s = _HURRIED_POLL_S if now_s < self._hurried_until_s else pause_s
-            timer = asyncio.get_running_loop().call_later(pause_s, self._changed.set)
-            await self._changed.wait()
-            timer.cancel()
-        self._changed.clear()
-        if after not in self._ready:
-            last = await self._call(_READ, after)
-            if last > after.position and after not in self._ready:
-                raise PurgedError(f"the records after {after.position} were trimmed")
+        """Return the records that any call brings; ask for some after a notification or a pause."""
+        try:
+            await self._wait_for_records(after)
+        except asyncio.CancelledError:
+            if self._poll is not None:
+                self._poll[1].cancel()
+            raise
         records = []
         while record := self._ready.get(after):
             records.append(record)
             after = Place(*record[:2])
         if records:
             self._ready.clear()
-            self._changed.clear()
-            self._busy_until_s = time.monotonic() + _BUSY_S
+            is_foreign = any(one.tag not in self._own_keys for one in records)
+            self._schedule.note_records(time.monotonic(), is_foreign=is_foreign)
         return records
 
+    async def _wait_for_records(self, after: Place) -> None:
+        """Return when records after a place are ready, or a poll for them has ended."""
+        while after not in self._ready:
+            self._changed.clear()
+            if self._poll is None:
+                has_sessions = self._connected().has_sessions
+                pause_s = self._schedule.pause_s(time.monotonic(), has_sessions=has_sessions)
+                if pause_s > 0 and self._last <= after.position:
+                    timer = asyncio.get_running_loop().call_later(pause_s, self._changed.set)
+                    await self._changed.wait()
+                    timer.cancel()
+                    continue
+                self._poll = after, asyncio.create_task(self._ask(after, has_sessions))
+                self._poll[1].add_done_callback(self._wake)
+            place, poll = self._poll
+            if not poll.done():
+                await self._changed.wait()
+                continue
+            self._poll = None
+            if place == after and not poll.cancelled():
+                return poll.result()
+
+    async def _ask(self, after: Place, has_sessions: bool) -> None:
+        is_long = self._schedule.begin_poll(time.monotonic()) and has_sessions
+        self._last = 0
+        last = await self._call(_AWAIT if is_long else _READ, after)
+        if last > after.position and after not in self._ready:
+            raise PurgedError(f"the records after {after.position} were trimmed")
+
+    def _wake(self, poll: asyncio.Task[None]) -> None:
+        if poll.cancelled() or poll.exception():
+            self._last = math.inf  # the hint that it was to follow up
+        self._schedule.end_poll(time.monotonic())
+        self._changed.set()
+
+    async def _end_poll(self) -> None:
+        poll, self._poll = self._poll, None
+        if poll is not None:
+            poll[1].cancel()
+            await asyncio.wait([poll[1]])
+
     def hurry(self) -> None:
-        """Poll often for a moment."""
-        self._hurried_until_s = time.monotonic() + _BUSY_POLL_S
+        """Poll without a pause for a moment."""
+        self._schedule.hurry(time.monotonic())
         self._changed.set()
 
     async def trim(self, position: int) -> None:
@@ -232,7 +291,14 @@ class PostgresStore:
 
     async def announce(self, member: Member) -> None:
         """Write the row of this node, and delete those that are a day old."""
-        await self._checked(_ANNOUNCE, *member)
+        primary = self._connected()
+        stall = primary.stall
+        try:
+            async with asyncio.timeout(_STALLED_ANNOUNCE_S if stall else None):
+                await self._checked(_ANNOUNCE, *member)
+        except TimeoutError:
+            raise StoreUnavailableError(stall) from None
+        primary.stall = ""
         if not self._has_checked_ids:  # for nodes of 0.4.0; not in `open`, which readers call too
             await self._checked(_SKIP_USED_IDS)
             self._has_checked_ids = True
@@ -249,12 +315,25 @@ class PostgresStore:
             "leader": self._primary and self._primary.name,
             "synchronous_standbys": standbys,
             "size_bytes": size_bytes,
+            **({} if standbys else {"warning": _NO_STANDBY}),
         }
 
 
+_NO_STANDBY = (
+    "there is no synchronous standby, so a failover can lose acknowledged writes, unless the "
+    "service replicates its storage; set synchronous_standby_names"
+)
 _APPEND = "SELECT * FROM {s}.append($1, $2, $3, $4, $5, $6) WHERE {heard}"
 _TAIL = "SELECT * FROM {s}.read($1, $2, $3, true) WHERE {heard}"
 _READ = "SELECT * FROM {s}.read($1, $2, $3, false) WHERE {heard}"
+_AWAIT = (
+    _READ
+    + """ AND EXISTS (SELECT FROM generate_series(1, 49) AS turn WHERE CASE
+    WHEN turn = 49 OR {s}.verify($1, 0, 0) > $2 THEN true
+    ELSE pg_sleep(ceil(turn / 16.0) / 1000) IS NULL END)"""
+)
+"""Waits up to 0.1 s for a record, well under what counts as a stall. Only a function sees later
+commits, and `verify` is one that the schemas of all releases have."""
 _OWN = "log", "records", "blobs", "blob_ids", "members"
 _RELATIONS = """SELECT relname, CASE
     WHEN relpersistence <> 'p' THEN 'is UNLOGGED, so a crash empties it'
