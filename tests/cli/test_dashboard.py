@@ -208,7 +208,8 @@ def test_a_url_shows_the_cluster_and_holds_up_no_deploy(tab, postgres_dsn, monke
         monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("laptop").absolute()))
         with dashboard("$SHOP_URL") as address:
             tab.open(address)
-            shown = tab.wait_for("Cluster", "No problems found.", "up to date", "--machine")
+            shown = tab.wait_for("Cluster", "1 warning", "up to date", "--machine")
+            assert "there is no synchronous standby" in shown
             assert ("visitor" in shown, "Time per command" in shown) == (False, False)
 
             shop.execute(Shop.order, "ann")
