@@ -545,7 +545,9 @@ class Evaluator(Protocol):
         ...
 
     async def commit(self, requests: Sequence[Any]) -> Sequence[Any]:
-        """Commit the first requests, at least one; never called twice at a time.
+        """Commit the first requests; never called twice at a time.
+
+        After a wait it may commit none, and is then called again with all that wait by now.
 
         Returns:
             An outcome for each: the `ApplyResult` of a parsed command, or an exception to raise.

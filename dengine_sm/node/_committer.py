@@ -139,7 +139,8 @@ class Committer:
                     logger.warning("maintenance is postponed: %s", exc)
                     await self._wait(_RETRY_S)
             self._resolve(outcomes)
-            self._began_s = began_s
+            if outcomes or not requests:  # else the same requests have only waited for their turn
+                self._began_s = began_s
 
     async def _wait(self, timeout_s: float) -> None:
         """Wait for a request."""

@@ -372,12 +372,12 @@ def test_cancelling_and_a_purge_erase_the_arguments(tmp_path):
 async def test_a_cluster_runs_a_retry_once_despite_lost_conflicts(tmp_path, monkeypatch):
     append, lost = Evaluator._append_effect, []
 
-    async def lose_every_other_run(self, effect):
+    async def lose_every_other_run(self, effect, **options):
         if self._evaluation.timers.metrics:
             lost.append(len(lost) % 2 == 0)
             if lost[-1]:
                 return ApplyResult(0, Outcome.REJECTED, None)
-        return await append(self, effect)
+        return await append(self, effect, **options)
 
     monkeypatch.setattr(Evaluator, "_append_effect", lose_every_other_run)
     async with Cluster(tmp_path) as cluster:

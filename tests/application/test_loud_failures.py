@@ -228,11 +228,11 @@ async def test_a_rejection_in_a_timer_is_only_a_warning(tmp_path, caplog, events
 async def test_a_cluster_logs_a_crash_once_despite_a_lost_conflict(tmp_path, events, monkeypatch):
     append, lost, clock = Evaluator._append_effect, [], ManualClock()
 
-    async def lose_once(self, effect):
+    async def lose_once(self, effect, **options):
         if self._evaluation.timers.failures and not lost:
             lost.append(effect)
             return ApplyResult(0, Outcome.REJECTED, None)
-        return await append(self, effect)
+        return await append(self, effect, **options)
 
     monkeypatch.setattr(Evaluator, "_append_effect", lose_once)
     async with Cluster(tmp_path) as cluster:

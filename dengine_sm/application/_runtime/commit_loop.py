@@ -23,9 +23,10 @@ from dengine_sm.application._runtime.effects import Effect
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.state import ApplicationState, Chore
 from dengine_sm.application._runtime.watchdog import TimerNote
+from dengine_sm.application._runtime.write_lease import Attempts, WriteLease
 from dengine_sm.application._tasks.scheduler import TaskRunner
 from dengine_sm.application._tasks.workers import report_parked
-from dengine_sm.application.failures import SchemaError, outdated
+from dengine_sm.application.failures import SchemaError, answer_of, outdated
 from dengine_sm.contract import ApplyResult, EvaluationContext, Outcome
 from dengine_sm.errors import (
     CommitLogError,
@@ -77,7 +78,9 @@ class Evaluator:
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
         self._worker = Worker(_THREAD)
-        self._lease = write_lease.WriteLease(context, self._append)
+        self._lease = WriteLease(context, self._append)
+        self._attempts = Attempts()
+        """Those of the batch that is being evaluated or appended."""
         self._note = TimerNote(
             context.directory / "TIMER", code_of(*self._state().newest.operations.values())
         )
@@ -130,6 +133,8 @@ class Evaluator:
 
     def idle_s(self) -> float:
         """Return the time after which there is maintenance to commit."""
+        if self._node and self._lease.is_queued:
+            return _MAINTENANCE_S  # for the next calls to come, before the turn is released
         if self._is_visitor:
             return math.inf
         if self._state().has_maintenance(converts=not self._evaluation.conversion_error):
@@ -150,7 +155,11 @@ class Evaluator:
         self._note.close()
 
     async def commit(self, requests: Sequence[Call | bytes]) -> Sequence[Any]:
-        """Evaluate the first requests and commit their effect; return an outcome for each."""
+        """Evaluate the first requests and commit their effect; return an outcome for each.
+
+        A node that has to wait for its turn returns none, so that the turn carries all calls that
+        have come by then.
+        """
         if self._is_visitor and not self._state().progress.base:
             raise NotRunningError("no node has deployed a schema on this log; nothing changed")
         try:
@@ -166,15 +175,23 @@ class Evaluator:
 
     async def _commit(self, requests: Sequence[Call | bytes], chore: Chore = None) -> Sequence[Any]:
         # The first attempt asks for no write lease: without contention, a commit is one append.
-        wants_lease, passes = False, 0
+        wants_lease, passes, attempts = False, 0, Attempts()
+        has_lost, may_regroup = False, bool(self._node) and chore is None
         damage: CorruptionError | None = None
         backlog: Backlog | None = None
         while True:
             if self._context.is_rebuilding():
                 await self._context.wait_applied(0)
-            has_lease = not self._node or await self._lease.acquire(wants_lease)
+            # Once this batch has a history, a new one would forget it, and might never end.
+            may_regroup = may_regroup and not (wants_lease or passes or attempts.reserved_s)
+            if may_regroup and (has_lost or self._lease.is_taken):
+                await self._lease.acquire(False)
+                return []
+            has_lease = not self._node or await self._lease.acquire(
+                wants_lease, attempts.reserved_s
+            )
             # Read after the wait: it has applied the others' effects, and a rebuild may have ended.
-            state, began_s = self._state(), time.monotonic()
+            state, self._attempts = self._state(), attempts
             self._evaluation.timers.resumed, backlog = backlog, None
             try:
                 effect, answers = await self._evaluate(state, requests, chore, has_lease)
@@ -204,41 +221,58 @@ class Evaluator:
                         await self._lease.pass_on(effect.base)
                     if not has_service or (passes := passes + 1) > _MOST_PASSES:
                         raise NotRunningError(_TIMER_IS_DUE)
-                backlog = await self._commit_timers(effect)
-                continue
-            # The holder of the write lease appends even an empty effect, which passes the lease on.
-            # Requests that changed nothing append one too: its base shows that they read the newest
-            # state.
-            if not (requests or effect.rows or (self._node and has_lease)):
+                if self._evaluation.timers.backlog is None:
+                    continue
+            elif not (requests or effect.rows or (self._node and has_lease and chore)):
+                # Requests that changed nothing append an effect all the same: its base shows that
+                # they read the newest state.
+                if self._node:
+                    await self._lease.release()
                 return []
-            is_too_slow = time.monotonic() - began_s > write_lease.LONGEST_S
-            try:
-                result = await self._append_evaluated(effect)
-            except DEngineError as exc:
-                if not answers:
-                    raise
-                return [exc] * len(answers)
+            if not answers:
+                with _without_commands():
+                    result = await self._append_evaluated(effect)
+            else:
+                try:
+                    result = await self._append_answered(effect, requests[0])
+                except DEngineError as exc:
+                    return [exc] * len(answers)
+            if result.succeeded and requests and not answers:  # timers have filled the batch
+                backlog, attempts = self._evaluation.timers.backlog, Attempts()
+                continue
             if result.succeeded:
                 return [*map(partial(self._outcome, result.index), requests, answers)]
             # The effect has lost a conflict, and changed nothing. Another attempt is safe, but one
             # that outlasts a write lease could lose for ever.
-            if is_too_slow and answers:
-                limit_s = write_lease.LONGEST_S
-                text = f"a command ran longer than a write lease may last, {limit_s:g} s"
-                return [CommitLogError(f"{text}; nothing was committed")] * len(answers)
+            has_lost, (timer_s, timer) = True, self._note.slowest
+            may_be_long = not answers and timer_s <= write_lease.LONGEST_S
+            if not (self._node and (cause := attempts.note_loss(may_be_long=may_be_long))):
+                continue
+            if timer_s > attempts.took_s / 2:
+                await self._park_if_due(timer, cause)
+            elif len(answers) > 1:
+                requests = requests[: len(answers) - 1]  # a slow command is the last of its batch
+            else:
+                error = CommitLogError(f"a command {cause}; nothing was committed")
+                if not answers:
+                    raise error
+                return [self._failure(result.index, requests[0], error)]
+            attempts, may_regroup = Attempts(), False
 
-    async def _commit_timers(self, effect: Effect) -> Backlog | None:
-        """Commit the timers that have filled a batch; return those that are left, if known."""
-        if (backlog := self._evaluation.timers.backlog) is None:
-            return None
-        with _without_commands():
-            return backlog if (await self._append_evaluated(effect)).succeeded else None
+    async def _append_answered(self, effect: Effect, first: Call | bytes) -> ApplyResult:
+        """Append the effect of some requests; a busy node of a cluster also queues again."""
+        if not self._node or self._is_visitor or isinstance(first, bytes):
+            return await self._append_evaluated(effect)
+        queues = self._lease.wants_next_turn(effect, first.began_s)
+        if (result := await self._append_evaluated(effect, queues=queues)).succeeded:
+            self._lease.note_commit(effect)
+        return result
 
-    async def _append_evaluated(self, effect: Effect) -> ApplyResult:
+    async def _append_evaluated(self, effect: Effect, *, queues: bool = False) -> ApplyResult:
         """Append the last evaluation's effect; log its failed timers unless they will run again."""
         timers = self._evaluation.timers
         try:
-            result = await self._append_effect(effect)
+            result = await self._append_effect(effect, queues=queues)
         except ProposalOutcomeUnknown:
             timers.log_failures()
             raise
@@ -258,6 +292,14 @@ class Evaluator:
             return ApplyResult(index, _OUTCOMES[succeeded], value)
         return value if succeeded else operations[request.name].error_in(value)
 
+    def _failure(self, index: int, request: Call | bytes, error: CommitLogError) -> Any:
+        """Return an error as the command's own, since a client would retry the error of a log."""
+        operations = self._evaluation.newest.operations
+        if isinstance(request, bytes) or request.is_local or request.name not in operations:
+            return error
+        answer = answer_of(error, operations[request.name].function)
+        return self._outcome(index, request, (False, answer))
+
     # Evaluating
 
     async def _evaluate(
@@ -273,6 +315,8 @@ class Evaluator:
         evaluation.timers.note = self._note.write
         if not self._node:
             return state.evaluate(evaluation, requests, self._present(), chore)
+        self._attempts.begin()
+        self._note.slowest = 0.0, 0
         # The base is read from the same view as the rows, so an effect that is applied meanwhile
         # makes this one lose, and is never seen in part.
         with state.pinned() as rows:
@@ -297,25 +341,48 @@ class Evaluator:
     async def _renew_lease(self, running: asyncio.Future[Any], has_lease: bool) -> bool:
         """Renew the write lease during an evaluation; return whether a timer was quarantined."""
         number, end_s = 0, time.monotonic() + write_lease.LONGEST_S
-        while has_lease and time.monotonic() < end_s:
+        while time.monotonic() < end_s:
             if (await asyncio.wait([running], timeout=write_lease.RENEW_S))[0]:
                 return False
+            if not has_lease:
+                self._attempts.note_renewal()  # it could have renewed, so it needs no reservation
+                continue
             if number != (number := self._note.running):  # each timer has the whole time
                 end_s = time.monotonic() + write_lease.LONGEST_S
             await self._lease.renew()
+            self._attempts.note_renewal()
         # A thread cannot be killed. Quarantine its timer through the log, or each next holder of
-        # the lease would hang in it too. That takes a new evaluation: the thread uses the old one.
+        # the lease would hang in it too.
         with suppress(DEngineError):
             while has_lease and number and not running.done():
-                await self._lease.acquire(True)
-                state = self._state()
-                effect, _ = state.evaluate(
-                    state.new_evaluation(), (), self._present(), lambda new: new.timers.park(number)
-                )
-                if (await self._append_effect(effect)).succeeded:
+                if await self._try_chore(lambda new: new.timers.park(number)):
                     _report_parked(number, "its command")
                     return True
         return False
+
+    async def _park_if_due(self, number: int, cause: str) -> None:
+        """Quarantine a timer that cannot commit, unless another node has run it meanwhile."""
+        name = ""
+
+        def park(new: Evaluation) -> None:
+            nonlocal name
+            timer, times = new.scope.timers.get(number), (new.elapsed_ms, new.time_ms)
+            if name := name_in(timer) if timer and timer[1] <= times[timer[0]] else "":
+                new.timers.park(number)
+
+        while not await self._try_chore(park):
+            pass
+        if name:
+            logger.error("the scheduled command %s %s", name, cause)
+            _report_parked(number, name)
+
+    async def _try_chore(self, chore: Chore) -> bool:
+        """Commit a short chore on a new evaluation, since a thread may still use the old one."""
+        await self._lease.acquire(True)
+        state = self._state()
+        effect, _ = state.evaluate(state.new_evaluation(), (), self._present(), chore)
+        with _without_commands():
+            return (await self._append_effect(effect)).succeeded
 
     # The log
 
@@ -324,17 +391,18 @@ class Evaluator:
         with _without_commands():
             return await self._context.append(entry)
 
-    async def _append_effect(self, effect: Effect) -> ApplyResult:
+    async def _append_effect(self, effect: Effect, *, queues: bool = False) -> ApplyResult:
         """Append an effect. If the outcome is unknown, it is not evaluated again: it may land."""
         *parts, last = effect.entries(self._node, self._context.max_entry_bytes)
         for part in parts:  # they commit nothing, so only the last one's outcome can be unknown
             if not (result := await self._append(part)).succeeded:
                 return result
+            self._attempts.note_renewal()
         state = self._evaluated
         if not parts:
             state.appending = last, effect.fields(self._node)
         try:
-            return await self._context.append(last)
+            return await (self._lease.append_and_queue if queues else self._context.append)(last)
         finally:
             state.appending = effects.NO_ENTRY
 

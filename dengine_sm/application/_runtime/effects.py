@@ -16,6 +16,9 @@ state, so that replicas agree whatever replaying those calls gave each of them.
 The base alone makes commands serializable: an accepted effect has read the state that it changes.
 Turns only add fairness, since a slow command would lose to faster ones for ever. So a turn that is
 ended too early costs an evaluation, and clocks need not agree.
+
+A reservation is the first part of an effect that never gets another; its id names a node and a
+time. So every release applies it alike: it renews the turn, and the next effect discards it.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ MAGIC = b"\xffE2"
 _EFFECT, _WAIT, _END = range(3)
 _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str], _END: [int, int]}
 _OVERHEAD_BYTES = 100
+_RESERVATION = b"reserved silence "
+"""Longer than the id of an effect."""
 _SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
 """Release 6286cdb takes it for a command that its class lacks, and halts with this text."""
 
@@ -99,6 +104,15 @@ class Progress:
         """Id of the last entry applied."""
         return LogId(self.term, self.index)
 
+    @property
+    def reserved_s(self) -> float:
+        """For how long the holder of the turn has said that it may be silent, or 0."""
+        if self.turns and self.staged.startswith(_RESERVATION):
+            time_ms, _, node = self.staged.removeprefix(_RESERVATION).partition(b" ")
+            if node == self.turns[0].encode() and time_ms.isdigit():
+                return float(time_ms) / 1000
+        return 0.0
+
 
 _fields_of = attrgetter(*(field.name for field in attrs.fields(Progress)))
 
@@ -135,6 +149,12 @@ def wait_entry(node: str) -> bytes:
 def end_entry(turn: int) -> bytes:
     """Return the entry that ends a turn, unless it was renewed."""
     return MAGIC + encode([_END, turn])
+
+
+def reservation_entry(node: str, base: bytes, silence_s: float) -> bytes:
+    """Return the entry with which a node takes or renews its turn, and announces a silence."""
+    id = b"%s%d %s" % (_RESERVATION, silence_s * 1000, node.encode())
+    return MAGIC + encode([_EFFECT, node, base, id, 0, False, b"\0"])
 
 
 def switch_entry(version: int) -> bytes:

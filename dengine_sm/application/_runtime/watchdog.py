@@ -89,6 +89,9 @@ class TimerNote:
     def __init__(self, path: Path, code: bytes) -> None:
         self._path, self._fd, self._code = path, -1, code
         self.running = 0
+        self.slowest = 0.0, 0
+        """Seconds and number of the slowest timer that has ended since this was reset."""
+        self._began_s = 0.0
         self._unfinished, self._attempts = 0, 0
         with suppress(OSError, struct.error):
             unfinished, attempts, tried = _NOTE.unpack(path.read_bytes())
@@ -102,6 +105,9 @@ class TimerNote:
 
     def write(self, number: int) -> None:
         """Note that a timer begins; with 0, that it has ended."""
+        earlier_s, self._began_s = self._began_s, time.monotonic()
+        if self.running and not number:
+            self.slowest = max(self.slowest, (self._began_s - earlier_s, self.running))
         self.running = number
         attempts = self._attempts + 1 if number == self._unfinished else 1
         with suppress(OSError):
