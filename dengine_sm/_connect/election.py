@@ -8,6 +8,7 @@ Every process follows the same rules:
   has other code. A timer that is due is reason enough, unless the deploy loses something.
 - A process sets the retention at most once, so no reconnect or takeover brings an old one back.
 - A process with `host=False` claims nothing.
+- A host that is not the service leaves the node to a process that is, or that can become it.
 - A host whose code would answer other processes wrongly gives way to them.
 
 `decide` changes nothing and does no I/O of its own. `Hosting` reports events to it, and carries out
@@ -40,6 +41,8 @@ class Candidate:
     is_starting: bool = False
     is_superseded: bool = False
     """Whether another process should host next."""
+    is_outranked: bool = False
+    """Whether this process has left the node to the service."""
     insists: bool = False
     """Whether a call needs this code although it awaits a deploy, so that it must not give way."""
     has_set_retention: bool = False
@@ -79,6 +82,8 @@ class Happened(StrEnum):
     NODE_SERVING = auto()
     CHALLENGED = auto()
     """A standby has asked this process to step down."""
+    OUTRANKED = auto()
+    """This process hosts and is not the service, but a standby is, or can become it."""
     HOST_LOST = auto()
     """The connection to the other process that hosted has ended."""
     NODE_FREE = auto()
@@ -200,6 +205,8 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             return attrs.evolve(own, host=None), Action.NOTHING
         case Happened.NODE_FREE:
             # A head start is finite, because the successor may die before it hosts.
+            if own.is_outranked and not own.code.has_commanded:
+                return own, Action.DEFER_LONGER
             is_second = own.is_superseded or own.failure is not None
             gives_way = bool(own.code.gives_way) and others.have_other_schema()
             return own, (Action.COMPETE, Action.DEFER, Action.DEFER_LONGER)[is_second + gives_way]
@@ -208,10 +215,12 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             return attrs.evolve(own, is_starting=event is Happened.NODE_STARTING), Action.NOTHING
         case Happened.NODE_SERVING:
             return attrs.evolve(
-                own, failure=None, is_superseded=False, warned_of=None
+                own, failure=None, is_superseded=False, is_outranked=False, warned_of=None
             ), Action.NOTHING
         case Happened.CHALLENGED:
             return attrs.evolve(own, is_superseded=True), Action.STEP_DOWN
+        case Happened.OUTRANKED:
+            return attrs.evolve(own, is_outranked=True), Action.STEP_DOWN
         case Failed(error):
             return attrs.evolve(own, failure=error), Action.NOTHING
 

@@ -51,6 +51,7 @@ from dengine_sm._loader.load import ON
 from dengine_sm._retention import covering
 from dengine_sm._urls import is_cache
 from dengine_sm.application import Rejected
+from dengine_sm.application._internal import Process, Service, Standing, loaded_code
 from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
 from dengine_sm.contract import Survives
 from dengine_sm.errors import (
@@ -81,6 +82,8 @@ _PAUSES_MS = {Action.COMPETE: 0, Action.DEFER: 500, Action.DEFER_LONGER: 1000}
 _AFTER_FAILURE_MS = _CHECK_SOCKETS_MS = 1000
 _AFTER_LASTING_MS = 10_000
 """After a lasting failure, only a call that comes so much later causes another start."""
+_OUTRANKED_MS = 10_000
+"""A reader leaves the node to the service only this often, because that may be unable to start."""
 _RETURN_MS = 3000
 """The time that a displaced host of 0.2.0 has to come back as a standby."""
 
@@ -135,7 +138,13 @@ class Hosting:
         """This event is set once this process hosts, has failed to, or has found another host."""
         self.forwards_queries = False
         code = None if own.is_client else own.code
-        self.membership = Membership(machine, directory.socket.parent, code, directory.history)
+        names = [] if isinstance(machine, CustomMachine) else loaded_code.program_names(machine)
+        self._process = Process(own.code.modules, names, is_declared=bool(directory.host))
+        self.membership = Membership(
+            machine, directory.socket.parent, code, directory.history, self._process
+        )
+        self.other_processes = self.membership.other_processes
+        self._keeps_node_until_ms = -math.inf
         self.kept_schedules = self.membership.kept_schedules
         self.declarations = self.membership.declarations
         self.have_commanded = self.membership.is_commanded
@@ -296,6 +305,21 @@ class Hosting:
             self._offer_retention(is_deploying=True)
         return deploys
 
+    @property
+    def process(self) -> Process:
+        """What decides whether this process is the service."""
+        return attrs.evolve(self._process, has_commanded=self.membership.has_commanded)
+
+    def note_standing(self, service: Service, standing: Standing) -> None:
+        """Leave the node to a process that is the service, or that can become it."""
+        self.membership.service = service
+        if standing is Standing.SERVICE or self.clock.boot_ms() < self._keeps_node_until_ms:
+            return
+        if any(service.standing_of(one) > standing for one in self.other_processes()):
+            logger.info("%s: the service takes over", self.directory.path)
+            self._keeps_node_until_ms = self.clock.boot_ms() + _OUTRANKED_MS
+            self.report(Happened.OUTRANKED)
+
     def give_up(self, error: Exception) -> None:
         """Stop hosting, as if the start had failed."""
         self.report(Failed(error))
@@ -363,6 +387,7 @@ class Hosting:
             )
         self.membership.enter()
         self._note_data()
+        self._keeps_node_until_ms = -math.inf
         self._unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
         is_custom = isinstance(self.machine, CustomMachine)
         self._is_outdated = is_custom and host.version > self.machine.version

@@ -24,7 +24,15 @@ from dengine_sm._base.forks import uninherited
 from dengine_sm._base.platform import lock
 from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine
 from dengine_sm._connect.fingerprint import CodeFingerprint, schema_of
-from dengine_sm.application._internal import Declarations, declarations_of, periodic
+from dengine_sm.application._internal import (
+    Declarations,
+    Process,
+    Service,
+    Standing,
+    declarations_of,
+    loaded_code,
+    periodic,
+)
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import StorageError
 from dengine_sm.files import is_full_disk, storage_errors
@@ -50,6 +58,16 @@ class Member(NamedTuple):
     """The version, and the time of loading. This and the rest are None for a process of 0.3.0."""
     schedules: dict[str, str] | None = None
     history: list[Any] | None = None
+    described: list[Any] | None = None
+    """The first fields of a `Process`; None for a process of 0.4.0 or earlier."""
+
+    @property
+    def process(self) -> Process | None:
+        """What decides whether it is the service, if it tells."""
+        if self.described is None:
+            return None
+        code, programs, is_declared = self.described[:3]
+        return Process(code, programs, is_declared, self.has_commanded)
 
 
 class Membership:
@@ -60,6 +78,7 @@ class Membership:
         folder: holds the files.
         code: None if this process never hosts, so that its code does not count.
         history: the retention that this process declares, if any.
+        process: what decides whether this process is the service.
     """
 
     def __init__(
@@ -68,6 +87,7 @@ class Membership:
         folder: Path,
         code: CodeFingerprint | None,
         history: HistorySection | None,
+        process: Process,
     ) -> None:
         self._path = folder / f"{_PREFIX}{os.getpid()}-{os.urandom(4).hex()}"
         self._code = [machine.version, schema_of(machine)]
@@ -76,11 +96,15 @@ class Membership:
             {} if isinstance(machine, CustomMachine) else periodic.declared_by(machine)
         )
         indexes = [] if isinstance(machine, CustomMachine) else sorted(declarations_of(machine))
-        settings = json.dumps([self._rank, self._schedules, history and attrs.astuple(history)])
+        self._process, retention = process, history and attrs.astuple(history)
+        described = [process.code, process.programs, process.is_declared]
+        settings = json.dumps([self._rank, self._schedules, retention, described])
         declared = [("", settings, False), *indexes]
         self._text = json.dumps([self._code, declared] if code else [None, []]).encode()
         self._file: _File | None = None
         self.has_commanded = self._is_put_off = False
+        self.service = Service()
+        """What the data records of its service, once this process has hosted."""
 
     def enter(self) -> None:
         """Create this connection's file; on a full disk, only before its first command."""
@@ -129,8 +153,29 @@ class Membership:
         )
 
     def has_other_schema(self) -> bool:
-        """Tell whether a live process has another schema, or other schedules."""
-        return any(one.code and not self._is_alike(one) for one in self._live())
+        """Tell whether a process that counts has another schema, or other schedules."""
+        return any(not self._is_alike(one) for one in self._counting())
+
+    def _counting(self) -> Iterator[Member]:
+        """Yield the live processes that can hold up a deploy: the service and its successors."""
+        for one in self._live():
+            process = one.process
+            if one.code and not (process and self.service.standing_of(process) is Standing.READER):
+                yield one
+
+    def other_processes(self) -> list[Process]:
+        """Describe the other live processes that can host.
+
+        One of an earlier release tells only its schema, and counts once it has sent a command.
+        """
+        found = []
+        for one in self._live(but=self._path):
+            if one.code and (process := one.process) is not None:
+                found.append(process)
+            elif one.code and one.has_commanded:
+                code = self._process.code if self._is_alike(one) else {loaded_code.CLASS: ""}
+                found.append(Process(code, (), has_commanded=True))
+        return found
 
     def has_higher_version(self) -> bool:
         """Tell whether a live process that may host has a higher version."""
@@ -145,9 +190,8 @@ class Membership:
         It ends none that a live process may declare, and edits none that a newer one has set.
         """
         kept, ended = set[str](), stored.keys() - self._schedules.keys()
-        for one in self._live():
-            if one.code:
-                kept |= ended if one.schedules is None else ended & one.schedules.keys()
+        for one in self._counting():
+            kept |= ended if one.schedules is None else ended & one.schedules.keys()
             if one.schedules and one.rank > self._rank:
                 kept |= {name for name, _ in stored.items() & one.schedules.items()}
         return kept
@@ -167,8 +211,10 @@ class Membership:
         """Return how many connections are live; this removes the files of dead ones."""
         return len([*self._live()])
 
-    def _live(self) -> Iterator[Member]:
+    def _live(self, but: Path | None = None) -> Iterator[Member]:
         for path in self._path.parent.glob(f"{_PREFIX}*"):
+            if path == but:
+                continue
             with suppress(OSError, ValueError), open(path, "rb") as file:
                 try:
                     lock(file.fileno(), is_shared=True)
@@ -177,6 +223,6 @@ class Membership:
                     code, declared = json.loads(text.removesuffix(_HAS_COMMANDED))
                     indexes = frozenset(tuple(one) for one in declared if one[0])
                     settings: Any = next((json.loads(one[1]) for one in declared if not one[0]), [])
-                    yield Member(code, indexes, text.endswith(_HAS_COMMANDED), *settings[:3])
+                    yield Member(code, indexes, text.endswith(_HAS_COMMANDED), *settings[:4])
                 else:
                     path.unlink()

@@ -83,6 +83,11 @@ class Doubt(Enum):
         "{call} has changed {} for an older caller, whose argument has only the default in that "
         "field. If the new value depends on it, read the stored value instead"
     )
+    UNDEPLOYED_CODE = (
+        "{call} runs in a process that is not the service, and whose code is not the deployed "
+        "code: {}. Run the script from the deployed code; to deploy other code, leave out "
+        "host=False, or connect with host=True"
+    )
 
     def text(self, *details: str, function: Any = None) -> str:
         """Return the message, given the names for it and the command or query."""

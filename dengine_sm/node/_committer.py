@@ -50,6 +50,8 @@ class NodeContext:
     """The processes that share the node through `connect`."""
     members: Callable[[], Awaitable[set[str]]] | None = None
     """Returns the names of the nodes that follow a shared log."""
+    reaches_log: Callable[[], Awaitable[bool]] | None = None
+    """Tells whether a shared log answers at once."""
     is_visitor: bool = False
     """See `NodeCore.is_visitor`."""
 

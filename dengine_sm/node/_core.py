@@ -86,6 +86,8 @@ _LAST_SNAPSHOT_S = 120.0
 _SETTINGS_S = 60.0
 _ANSWER_S = 3.0
 """How long a node waits for the log where an answer is only a convenience."""
+_PROMPT_S = 1.5
+"""A slower answer may have waited for the end of an outage."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -300,6 +302,7 @@ class NodeCore:
             repair=self.applier.repair,
             processes=self._processes,
             members=self._members,
+            reaches_log=self._reaches_log,
             is_visitor=self.is_visitor,
         )
         self.front = self.committer = Committer(open_evaluator(context))
@@ -332,6 +335,17 @@ class NodeCore:
                 async with asyncio.timeout(_ANSWER_S):
                     return {one.name for one in await log.store.members()}
         return set()
+
+    async def _reaches_log(self) -> bool:
+        """Tell whether the shared log answers at once; if so, apply what it has."""
+        assert self.shared is not None
+        try:
+            async with asyncio.timeout(_PROMPT_S):
+                index = await self.shared.read_barrier()
+        except (TimeoutError, DEngineError):
+            return False
+        await self.applier.wait_applied(index)
+        return True
 
     async def _withdraw(self) -> None:
         """Withdraw this node's offer. If that fails, the others notice that the node is gone."""

@@ -112,6 +112,12 @@ TABLE = {
 
     "a challenged host steps down":
         (C(OLD), UNREAD, H.CHALLENGED, A.STEP_DOWN, {"is_superseded": True}),
+    "a reader leaves the node to the service":
+        (C(reading(NEW)), UNREAD, H.OUTRANKED, A.STEP_DOWN, {"is_outranked": True}),
+    "a reader that has left the node comes last":
+        (C(reading(NEW), is_outranked=True), UNREAD, H.NODE_FREE, A.DEFER_LONGER, {}),
+    "such a process competes again once it has sent a command":
+        (C(NEW, is_outranked=True), UNREAD, H.NODE_FREE, A.COMPETE, {}),
     "a standby notes a newer successor":
         (C(OLD), UNREAD, SuccessorAnnounced(NEW), A.NOTHING, {"is_superseded": True}),
     "a standby does not defer to its own code":

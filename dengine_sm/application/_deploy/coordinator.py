@@ -4,6 +4,7 @@
     a node of `connect`        with the first command of a process that has this code; if that
                                can be rolled back, also when a timer is due or a schedule is new
 
+Only the service deploys, so each offer begins with the node's claim to that role.
 In a cluster, what `schema_agreement.allows` refuses waits until the other code has stopped.
 Every start checks the rows, so code that could not be deployed does not start.
 """
@@ -15,6 +16,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Literal, Protocol, TypeAlias, runtime_checkable
 
@@ -23,7 +25,10 @@ import attrs
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_daemon
+from dengine_sm.application._containers.layout import NEXT_DUE, SCHEMA, SERVICE
 from dengine_sm.application._deploy.peers import POLL_S, Peers
+from dengine_sm.application._deploy.role import Claim, LocalProcesses, Role
+from dengine_sm.application._deploy.service import Standing
 from dengine_sm.application._doubts import Definition, doubt
 from dengine_sm.application._model import migration, periodic, schema_agreement
 from dengine_sm.application._model.migration import Declarations, Outline, Target
@@ -57,7 +62,7 @@ DeployEvent: TypeAlias = (
 """The events that the election of `connect` needs to know; it defines their meaning."""
 
 
-class Processes(Protocol):
+class Processes(LocalProcesses, Protocol):
     """The processes that share a node through `connect`. The host may be a script that reads."""
 
     def deploys_on(self, event: DeployEvent) -> bool:
@@ -90,12 +95,16 @@ class Deployer:
     Args:
         context: the evaluator's view of the node.
         commit: evaluates a chore, and commits its effect.
+        begin: reviews the timers and tasks; it is committed when the node becomes the service.
     """
 
     def __init__(
-        self, context: EvaluationContext, commit: Callable[[Chore], Awaitable[object]]
+        self,
+        context: EvaluationContext,
+        commit: Callable[[Chore], Awaitable[object]],
+        begin: Callable[[Evaluation], None],
     ) -> None:
-        self._context, self._commit = context, commit
+        self._context, self._commit, self._begin = context, commit, begin
         self._processes = context.processes if isinstance(context, SupportsProcesses) else None
         self._announce_s = math.inf
         self._settled: bytes | None = None
@@ -106,7 +115,15 @@ class Deployer:
         self._schedules = periodic.declared_by(self._state().newest)
         commands = frozenset(signature_ids(self._state().newest))
         self._offer = Offer(self._state().offer, self._schedules, commands=commands)
-        self.peers = Peers(context, self._offer)
+        self._offered = self._offer
+        """What the other nodes know of this one."""
+        self.peers = Peers(context)
+        newest = self._state().newest
+        schema = self._offer.versions[newest.version].hex()
+        self.role = Role(context.node, newest, schema, self._processes)
+        self.is_service = False
+        self._role_s = math.inf
+        """When to look whether the role has changed."""
         self._is_commanded = self._processes is None
         """False while the host of `connect` may be a script that only reads."""
         self._look_s = math.inf
@@ -116,7 +133,7 @@ class Deployer:
         state: ApplicationState = self._context.machine().state
         return state
 
-    async def start(self, begin: Callable[[Evaluation], None]) -> None:
+    async def start(self) -> None:
         """Check the rows, offer the schema, and deploy it if that is due.
 
         Raises:
@@ -126,8 +143,7 @@ class Deployer:
         # Before the offer, and on every node: a rolling deploy that cannot end does not begin.
         if state.schema_row is not None:
             await self._check(self._target(state.newest.version))
-        await self._commit(partial(self._announce, begin=begin))
-        self.peers.update(self._state())
+        await self._announce()
         target = self._allowed()
         if target is None:
             self._state().rehearsal = None
@@ -143,23 +159,56 @@ class Deployer:
         elif self._processes is not None and self._drops():
             self._processes.deploys_on("started_with_drops")
 
-    def _announce(self, evaluation: Evaluation, begin: Chore = None) -> None:
+    async def _announce(self, has_calls: bool = False) -> None:
+        """Commit this node's claim to its role, and the offer that goes with it."""
+        has_jobs, claims = has_calls or self._has_jobs(), list[Claim]()
+        await self._commit(lambda new: claims.append(self._claim_in(new, has_jobs)))
+        claim = claims[-1]  # an evaluation may have been repeated
+        self._state().runs_jobs = self.is_service = claim.standing is Standing.SERVICE
+        self._offered = self._offer_for(claim)
+        self.peers.update(self._state(), self._offered)
+        self.role.adopt(claim, has_jobs=self._has_jobs())
+        self._plan_offer()
+        if self._processes is not None:
+            self._look_s = 0.0 if self.is_service else math.inf
+        if not self.is_service:
+            self._abandon_check()
+        is_settled = claim.has_commanded and not self._context.node
+        self._role_s = math.inf if is_settled else time.monotonic() + _LOOK_S
+
+    def _plan_offer(self) -> None:
+        is_offering = self._context.node and self.role.claimed.standing
+        self._announce_s = time.monotonic() + ANNOUNCE_MS / 1000 if is_offering else math.inf
+
+    def _offer_for(self, claim: Claim) -> Offer:
+        commands = self._offer.commands if claim.standing is Standing.SERVICE else frozenset()
+        return attrs.evolve(self._offer, commands=commands, has_commanded=claim.has_commanded)
+
+    def _claim_in(self, evaluation: Evaluation, has_jobs: bool) -> Claim:
+        rows, node = evaluation.rows, self._context.node
+        is_new, row = rows.get(SCHEMA) is None, rows.get(SERVICE)
+        offers = schema_agreement.offers(rows, node) if node else {}
+        live = {name: one for name, one in offers.items() if name not in self.peers.gone}
+        claim = self.role.claim(row, live, is_new=is_new, has_jobs=has_jobs)
+        evaluation.is_visitor = claim.standing is not Standing.SERVICE
+        if claim.standing is Standing.READER:
+            schema_agreement.withdraw(rows, [node])  # it may have been the service
+            return claim
         evaluation.create(evaluation.newest.version)
         indexes = self._local_indexes().union(
             *map(migration.declarations_of, (evaluation.scope.binding.cls, evaluation.newest))
         )
-        offer = attrs.evolve(self._offer, indexes=indexes)
-        schema_agreement.announce(evaluation.rows, offer, self._context.node, evaluation.elapsed_ms)
-        schema_agreement.withdraw(evaluation.rows, self.peers.gone)
-        if begin is not None:
-            begin(evaluation)
+        offer = attrs.evolve(self._offer_for(claim), indexes=indexes)
+        schema_agreement.announce(rows, offer, node, evaluation.elapsed_ms)
+        schema_agreement.withdraw(rows, self.peers.gone)
+        if claim.service != self.role.recorded(row):
+            rows.update({SERVICE: claim.service.pack()})
+        if claim.standing is Standing.SERVICE and not self.is_service:
+            self._begin(evaluation)
         # This happens with every offer, because a node with other code may have come or gone.
         if self._processes is None:
             self._adopt_schedules(evaluation)
-        else:
-            self._look_s = 0.0
-        if self._context.node:
-            self._announce_s = time.monotonic() + ANNOUNCE_MS / 1000
+        return claim
 
     def _adopt_schedules(self, evaluation: Evaluation) -> None:
         rows, processes = evaluation.rows, self._processes
@@ -174,24 +223,35 @@ class Deployer:
 
     def idle_s(self) -> float:
         """Return the time after which `before` has work."""
-        due_s = min(self._announce_s, self._look_s)
+        due_s = min(self._announce_s, self._look_s, self._role_s)
         idle_s = _CHECKING_S if self._checking else due_s - time.monotonic()
         return min(idle_s, POLL_S) if self.peers.other_code else idle_s
 
     async def withdraw(self) -> None:
         """Remove this node's offer, so that no deploy waits for it."""
-        await self._commit(lambda new: schema_agreement.withdraw(new.rows, [self._context.node]))
+        if self.role.claimed.standing is not Standing.READER:
+            names = [self._context.node]
+            await self._commit(lambda new: schema_agreement.withdraw(new.rows, names))
 
     def close(self) -> None:
         """Abandon a check."""
         self.peers.close()
-        if self._checking is not None and not self._checking[1].cancel():
-            self._checking[1].exception()  # or asyncio logs it
+        self._abandon_check()
+
+    def _abandon_check(self) -> None:
+        checking, self._checking = self._checking, None
+        if checking is not None and not checking[1].cancel():
+            checking[1].exception()  # or asyncio logs it
 
     async def before(self, requests: Sequence[Call | bytes]) -> None:
         """Renew the offer, and deploy if that is due before some requests."""
-        if self._context.node and self._must_offer():
-            await self._renew_offer()
+        self._state().runs_jobs = self.is_service  # a rebuild replaces the state
+        is_undecided = not self.role.claimed.has_commanded
+        has_calls = is_undecided and not all(isinstance(one, bytes) for one in requests)
+        if (self._context.node and self._must_offer()) or self._has_new_role(has_calls):
+            await self._renew_offer(has_calls)
+        if not self.is_service:
+            return
         if self._checking is not None:
             await self._finish_check(0)
         if self._checking is None and (state := self._state()).schema_row is not self._settled:
@@ -209,9 +269,25 @@ class Deployer:
 
     def _must_offer(self) -> bool:
         peers = self.peers
-        if peers.update(self._state()) or peers.gone & peers.other_code.keys():
-            self._announce_s = 0.0
+        if peers.update(self._state(), self._offered) or peers.gone & peers.other_code.keys():
+            self._announce_s = 0.0 if self.role.claimed.standing else math.inf
         return time.monotonic() >= self._announce_s
+
+    def _has_new_role(self, has_calls: bool) -> bool:
+        """Look at the role, now and then; return whether a new claim has to be committed."""
+        if not has_calls and (self._role_s == math.inf or time.monotonic() < self._role_s):
+            return False
+        self._role_s, row = time.monotonic() + _LOOK_S, self._state().watched[SERVICE]
+        has_jobs = has_calls or self._has_jobs()
+        claim = self.role.claim(row, self.peers.offers, is_new=False, has_jobs=has_jobs)
+        if self.role.is_changed_by(claim, row):
+            return True
+        self.role.adopt(claim, has_jobs=self._has_jobs())
+        return False
+
+    def _has_jobs(self) -> bool:
+        state = self._state()
+        return bool(self._schedules or state.watched[NEXT_DUE] or state.has_tasks())
 
     async def _deploy_for_command(self, target: Target) -> None:
         if self._context.node and self._state().rehearsal is None:
@@ -278,10 +354,13 @@ class Deployer:
             return False
         return not self._processes.deploys_on("loss_possible")  # no process has sent a command
 
-    async def _renew_offer(self) -> None:
-        self._announce_s, self._has_failed = time.monotonic() + ANNOUNCE_MS / 1000, False
-        await self._commit(self._announce)
-        self.peers.update(self._state())
+    async def _renew_offer(self, has_calls: bool) -> None:
+        was_service, self._has_failed = self.is_service, False
+        self._plan_offer()
+        await self._announce(has_calls)
+        if self.is_service and not was_service and self._state().watched[NEXT_DUE]:
+            with suppress(DEngineError):  # the node looks for its next timer after any entry
+                await self._context.append(b"")
         target = None if self._checking else self._allowed()
         if target and self._is_due_without_command(target):
             await self._begin_check(target)
@@ -292,7 +371,7 @@ class Deployer:
         Returns:
             Whether it is worth evaluating again.
         """
-        if self._checking is not None or not self._due():
+        if self._checking is not None or not (self.is_service and self._due()):
             return False
         if self._outline(target := self._target(self._state().version)).is_empty:
             return False

@@ -32,25 +32,25 @@ class Peers:
 
     Args:
         context: the evaluator's view of the node.
-        own: the code of this node.
     """
 
-    def __init__(self, context: EvaluationContext, own: Offer) -> None:
-        self._node, self._own = context.node, own
+    def __init__(self, context: EvaluationContext) -> None:
+        self._node, self._own = context.node, Offer({})
         self._log = offered(context, _SupportsMembers)
         self._row: bytes | None = None
+        self.offers: dict[str, Offer] = {}
         self.other_code: dict[str, Offer] = {}
         """The offers that differ from this node's."""
         self.gone: set[str] = set()
         """The nodes with other code that the log no longer has as members."""
         self._watching: asyncio.Task[None] | None = None
 
-    def update(self, state: ApplicationState) -> bool:
+    def update(self, state: ApplicationState, own: Offer) -> bool:
         """Read the offers; return whether other code has left, or this node's offer is missing."""
-        if state.watched[NODES] is self._row:
+        if state.watched[NODES] is self._row and own is self._own:
             return False
-        self._row, own, before = state.watched[NODES], self._own, self.other_code
-        offers = schema_agreement.offers(state.rows)
+        self._row, self._own, before = state.watched[NODES], own, self.other_code
+        self.offers = offers = schema_agreement.offers(state.rows) if self._node else {}
         is_listed = offers.pop(self._node, None) is not None
         self.other_code = {
             name: one
@@ -78,7 +78,8 @@ class Peers:
 
     async def has_service(self, state: ApplicationState) -> bool:
         """Tell whether a node that runs timers follows the log; a visitor makes no offer."""
-        offering = schema_agreement.live(state.rows).keys()
+        offers = schema_agreement.offers(state.rows)
+        offering = {name for name, one in offers.items() if one.runs_jobs}
         return bool(offering and (self._log is None or offering & await self._log.members()))
 
     def have_other_schema(self) -> bool:

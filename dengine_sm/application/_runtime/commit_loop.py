@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -84,7 +83,7 @@ class Evaluator:
         self._note = TimerNote(
             context.directory / "TIMER", code_of(*self._state().newest.operations.values())
         )
-        self._deployer = Deployer(context, self._commit_chore)
+        self._deployer = Deployer(context, self._commit_chore, self._begin)
 
     def _state(self) -> ApplicationState:
         state: ApplicationState = self._context.machine().state
@@ -100,11 +99,15 @@ class Evaluator:
             return 0
         while not (state := self._state()).progress.switched_at:
             await self._append(effects.switch_entry(state.version))
-        await self._deployer.start(self._begin)
-        if self._note.hung:  # only now: after a crash before that commit, it would hang again
-            self._note.forget()
+        await self._deployer.start()
+        self._forget_hung_timer()
         progress = self._state().progress
         return progress.switched_at if progress.has_old_entries else 0
+
+    def _forget_hung_timer(self) -> None:
+        # Only once `_begin` is committed: after a crash before that, the timer would hang again.
+        if self._note.hung and self._deployer.is_service:
+            self._note.forget()
 
     def open_tasks(self, commit: Callable[[Any], Awaitable[object]]) -> TaskRunner:
         """Return what runs the tasks that commands have stored."""
@@ -133,13 +136,13 @@ class Evaluator:
 
     def idle_s(self) -> float:
         """Return the time after which there is maintenance to commit."""
+        return _MAINTENANCE_S if self._has_maintenance() else self._deployer.idle_s()
+
+    def _has_maintenance(self) -> bool:
         if self._node and self._lease.is_queued:
-            return _MAINTENANCE_S  # for the next calls to come, before the turn is released
-        if self._is_visitor:
-            return math.inf
-        if self._state().has_maintenance(converts=not self._evaluation.conversion_error):
-            return _MAINTENANCE_S
-        return self._deployer.idle_s()
+            return True  # the turn is released, unless the next calls come first
+        converts = not self._evaluation.conversion_error
+        return self._deployer.is_service and self._state().has_maintenance(converts=converts)
 
     async def withdraw(self) -> None:
         """Tell the other nodes that this one stops; no commit may be under way or follow."""
@@ -165,7 +168,8 @@ class Evaluator:
         try:
             if not self._is_visitor:
                 await self._deployer.before(requests)
-            return await self._commit(requests)
+                self._forget_hung_timer()
+            return await self._commit(requests) if requests or self._has_maintenance() else []
         except SchemaError as exc:
             raise outdated(exc) from exc
 
@@ -205,8 +209,7 @@ class Evaluator:
                 damage = exc
                 await self._context.repair(exc, state.machine)
                 continue
-            needs_deploy = self._evaluation.needs_deploy and not self._is_visitor
-            if requests and needs_deploy and await self._deployer.meet_need():
+            if requests and self._evaluation.needs_deploy and await self._deployer.meet_need():
                 continue
             postponed = self._evaluation.timers.postponed
             if postponed and passes < _MOST_PASSES and self._deployer.peers.could_run(postponed):
@@ -214,7 +217,7 @@ class Evaluator:
                 continue
             if requests and not answers:
                 wants_lease = True  # a timer is due, or was parked
-                if self._is_visitor:
+                if not self._deployer.is_service:
                     # Without a service it fails at once, so the caller learns that nothing ran.
                     has_service = await self._deployer.peers.has_service(state)
                     if has_service or has_lease:
@@ -308,10 +311,11 @@ class Evaluator:
         if state is not self._evaluated:
             self._evaluation, self._evaluated = state.new_evaluation(), state
         evaluation = self._evaluation
-        evaluation.is_visitor = self._is_visitor
+        evaluation.is_visitor = not self._deployer.is_service
+        evaluation.check_code = self._deployer.role.check_command
         # Only one node at a time runs timers, so that one that hangs stops no other.
         evaluation.timers.is_measured = True
-        evaluation.timers.may_run = has_lease and not self._is_visitor
+        evaluation.timers.may_run = has_lease and not evaluation.is_visitor
         evaluation.timers.note = self._note.write
         if not self._node:
             return state.evaluate(evaluation, requests, self._present(), chore)

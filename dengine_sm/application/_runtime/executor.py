@@ -18,7 +18,8 @@ from typing import Any
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import Changes
-from dengine_sm.application._containers.layout import NEXT_DUE, OLD_CALLS, SCHEMA
+from dengine_sm.application._containers.layout import NEXT_DUE, OLD_CALLS, SCHEMA, SERVICE
+from dengine_sm.application._doubts import Code, StrictError
 from dengine_sm.application._model import periodic, schema, spans, wall_clock
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.decimals import run_in
@@ -79,6 +80,8 @@ class Evaluation:
         """Whether a command or timer of this batch has needed an edit that is not in force."""
         self.is_visitor = False
         """Whether only the requests run, without timers and maintenance."""
+        self.check_code: Callable[[bytes | None, Code], None] = lambda service, command: None
+        """Doubts a visitor's command, given the row `SERVICE`."""
         self.scope: Scope
         self._schema: bytes | None = None
         self._bind_older = lru_cache(16)(lambda b, keys: Binding(newest, self.rows, b.limits, keys))
@@ -180,6 +183,11 @@ class Evaluation:
             return False, self.not_in_force(call)
         if call.key and (answer := self.keys.answer(call, self.elapsed_ms)):
             return answer
+        if self.is_visitor:
+            try:
+                self.check_code(self.rows.get(SERVICE), operation)
+            except StrictError as exc:  # no crash of the command, which a key would remember
+                return False, refusal(str(exc))
         if call.version != cls.version:
             old_calls = layout.read(self.rows, OLD_CALLS, {}) | {call.version: self.elapsed_ms}
             self.rows.update({OLD_CALLS: encode(old_calls)})

@@ -20,6 +20,7 @@ from dengine_sm.application._containers.layout import (
     NODES,
     PART,
     SCHEMA,
+    SERVICE,
     USERS,
 )
 from dengine_sm.application._deploy.dry_run import Report
@@ -43,7 +44,7 @@ from dengine_sm.storage.engine import View
 Chore: TypeAlias = Callable[[Evaluation], None] | None
 """Work of the node's own, evaluated in place of requests."""
 
-_WATCHED = (NEXT_DUE, CLOCK, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS, NODES)
+_WATCHED = NEXT_DUE, CLOCK, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS, NODES, SERVICE
 _AT_ONCE = 1024
 
 
@@ -113,6 +114,8 @@ class ApplicationState(ReadableState):
         self.deploy_error = ""
         self.is_deployed = False
         """Whether this program's schema is known to be the one in force."""
+        self.runs_jobs = True
+        """False while the node's process is not the service."""
         self.waiting_tasks: dict[Any, str] = {}
         self.watched: dict[bytes, bytes | None] = {}
         """The rows that a node asks for after every chunk."""

@@ -122,8 +122,8 @@ class Application(MachineOnEngine):
         return self.state.progress.time_ms, self.state.progress.elapsed_ms
 
     def next_deadline(self) -> int | None:
-        """Return the elapsed time before which no timer is due."""
-        if (row := self.state.watched[NEXT_DUE]) is None:
+        """Return the elapsed time before which this node has no timer to run."""
+        if (row := self.state.watched[NEXT_DUE]) is None or not self.state.runs_jobs:
             return None
         times = wall_clock.last_times(self.state.watched[CLOCK], *self.times())
         return timers.next_deadline(row, *times)
@@ -283,6 +283,7 @@ class Application(MachineOnEngine):
             unfinished = {
                 "converting": [name for name in fields if fields[name]["earlier"]],
                 "building": [f"{name}({index})" for name in unready for index in unready[name]],
+                "role": "" if self.state.runs_jobs else "reader",
                 "tasks": Tasks(rows).describe({**self.state.waiting_tasks}),
                 "timers": failed_timers.describe(rows),
                 "parked_timers": [f"{n}: {timers.name_in(scheduled[n])}" for n in scheduled.parked],

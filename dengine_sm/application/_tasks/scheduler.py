@@ -9,10 +9,11 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from dengine_sm._base import tracing
 from dengine_sm._base.codec import encode
+from dengine_sm._base.signatures import offered
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
 from dengine_sm.application._model import schema_agreement
 from dengine_sm.application._model.tasks import (
@@ -39,8 +40,18 @@ _POLL_S = 0.5
 _FINISH_S = 2.0
 _DRAIN_S, _ABSTAIN_S, _HAND_OVER_S = 2.0, 3 * _POLL_S, 20.0
 """To hand the lease over, a node lets its attempts end, then leaves it alone; and repeats that."""
+_OVERDUE_MS = LEASE_MS * 2 // 5
+"""With so little of its lease left, a holder that runs tasks would have renewed it."""
+_RECOVERY_S = 10.0
+"""After an outage of the log, the holder has so long to reconnect and renew; see STORE-12."""
 
 logger = logging.getLogger("dengine_sm.application")
+
+
+class _SupportsProbe(Protocol):
+    """An `EvaluationContext` that can tell whether its shared log answers."""
+
+    reaches_log: Callable[[], Awaitable[bool]]
 
 
 class TaskRunner:
@@ -78,6 +89,10 @@ class TaskRunner:
         self._gives_up = False
         self._hand_over_s, self._abstain_s = math.inf, 0.0
         """From when this node tries to hand the lease over, and until when it takes none."""
+        self._log = offered(context, _SupportsProbe)
+        self._may_take_over = False
+        self._grace_s = 0.0
+        """Until when the lease stays with another node, because the log was out of reach."""
 
     async def run(self) -> None:
         """Start tasks as they become due, until it is cancelled."""
@@ -87,6 +102,7 @@ class TaskRunner:
                 self._attempts.end_overdue()
                 self._set_missing_aside()
                 try:
+                    await self._watch_holder()
                     if self._start_due() or self._attempts.outcomes:
                         await self._report()
                         continue
@@ -141,14 +157,44 @@ class TaskRunner:
             self._defined, self._next_new = defined, 0
             self._waiting.clear()
 
+    async def _watch_holder(self) -> None:
+        """Decide whether another node's lease may be taken when it has expired.
+
+        A holder cannot renew its lease during an outage of the log, so its silence counts only
+        while this node reaches the log.
+        """
+        state: ApplicationState = self._context.machine().state
+        self._may_take_over = False
+        if self._has_lease or not (self._context.node and state.runs_jobs and state.has_tasks()):
+            return
+        holder, until_ms = self._lease()
+        if holder in ("", self._context.node) or self._log is None:
+            self._may_take_over = True
+        elif until_ms - self._now_ms() < _OVERDUE_MS and self._has_due():
+            if not await self._log.reaches_log():
+                self._grace_s = time.monotonic() + _RECOVERY_S
+            self._may_take_over = time.monotonic() >= self._grace_s
+
+    def _has_due(self) -> bool:
+        state: ApplicationState = self._context.machine().state
+        with state.pinned() as view, engine_errors(state.directory, "read"):
+            tasks, now_ms = Tasks(Overlay(view)), self._now_ms()
+            return bool(self._attempts.keys or tasks.due_in_quarantine(now_ms)) or any(
+                self._due(tasks, now_ms)
+            )
+
+    def _now_ms(self) -> int:
+        state: ApplicationState = self._context.machine().state
+        return max(self._context.stamp()[1], state.progress.elapsed_ms)
+
     def _start_due(self) -> bool:
         """Start what this node may run; return whether it has to report, as for the lease."""
         state: ApplicationState = self._context.machine().state
         state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
         self._attempts.metrics = state.metrics  # a rebuild replaces the state
-        if self._is_finishing or not state.has_tasks():
+        if self._is_finishing or not (state.has_tasks() and (state.runs_jobs or self._has_lease)):
             return False
-        now_ms = max(self._context.stamp()[1], state.progress.elapsed_ms)
+        now_ms = self._now_ms()
         with state.pinned() as view, engine_errors(state.directory, "read"):
             tasks = Tasks(Overlay(view))
             if (header := view.get(TASK_SIGNATURES)) != self._signatures:  # they only grow
@@ -158,14 +204,14 @@ class TaskRunner:
             node = self._context.node
             self._has_lease &= holder == node
             if node and not (self._has_lease and now_ms < until_ms):
-                is_free = holder == node or until_ms <= now_ms
+                is_free = holder == node or (until_ms <= now_ms and self._may_take_over)
                 has_work = bool(due or retries or self._attempts.keys)
                 if not (is_free and has_work and time.monotonic() >= self._abstain_s):
                     return False
                 self._prepare_lease(tasks, due)
                 return True
             renews = bool(node and self._attempts.keys and until_ms - now_ms < LEASE_MS // 2)
-            if node and self._is_handing_over(tasks, view):
+            if node and (not state.runs_jobs or self._is_handing_over(tasks, view)):
                 self._gives_up = not self._attempts.keys
                 return self._gives_up or renews
             due, has_suspects = self._without_suspects(tasks, due)
@@ -220,7 +266,8 @@ class TaskRunner:
             return False
         for key in [key for key in self._waiting if key not in tasks.table_of(key)]:
             del self._waiting[key]
-        has_peers = len(schema_agreement.live(rows)) > 1
+        others = schema_agreement.offers(rows, self._context.node).values()
+        has_peers = any(one.runs_jobs for one in others)
         if self._waiting and has_peers and now_s < self._hand_over_s + _DRAIN_S:
             return True
         self._hand_over_s = now_s + _HAND_OVER_S if self._waiting else math.inf

@@ -1,0 +1,91 @@
+"""Describes the code that a process has loaded, so that two processes can compare theirs."""
+
+from __future__ import annotations
+
+import os
+import sys
+import sysconfig
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+
+from dengine_sm.application._model.definition import MachineClass
+
+MAIN = ("__main__", "__mp_main__")
+CLASS = "<class>"
+"""The key of the schema's digest."""
+METHODS = "<methods>"
+"""The key of the names of the methods, and of the classes that define them."""
+_OF_MACHINE = "dengine_sm.application._machine"
+
+
+def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) -> dict[str, str]:
+    """Read the package of a class, and the loaded modules that are not installed libraries.
+
+    Args:
+        cls: the machine's class.
+        schema: a digest of the layout of its data.
+        methods: the names of its commands and queries.
+        defined_at: its file and line.
+    """
+    package = cls.__module__.partition(".")[0]
+    standard = sysconfig.get_path("stdlib") + os.sep
+    modules = {}
+    for name, module in sys.modules.copy().items():  # another thread may import meanwhile
+        top = name.partition(".")[0]
+        with suppress(AttributeError, KeyError, OSError, TypeError):  # it has no file
+            file = object.__getattribute__(module, "__dict__")["__file__"]  # loads no lazy module
+            is_library = file.startswith(standard) or "-packages/" in file
+            if top == package or not (is_library or top in (*MAIN, "dengine_sm")):
+                modules[MAIN[0] if name in MAIN else name] = digest(Path(file).read_bytes())
+    # The fields may come from an installed library. A notebook's cell has no file to compare, so
+    # each run of it counts as an edit.
+    is_known = is_file(defined_at) and (MAIN[0] if package in MAIN else cls.__module__) in modules
+    modules[CLASS] = schema + ("" if is_known else f" {id(cls)}")
+    # A script's subclass may add or override methods, in a module that the host has not loaded.
+    modules[METHODS] = " ".join(sorted([*_classes_of(cls), *methods]))
+    return modules
+
+
+def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
+    """Name what differs. Only modules that both have loaded count: a script imports less."""
+    return [name for name, one in own.items() if other.get(name, one) != one]
+
+
+def is_file(defined_at: str) -> bool:
+    """Tell whether a class was defined in a file, and not in a notebook's cell or the like."""
+    return os.path.isfile(defined_at.rpartition(":")[0])
+
+
+def program_names(machine: MachineClass) -> list[str]:
+    """Name this process's script with its class, and with each earlier version of that class.
+
+    The folder and the arguments are left out, since a deploy may change them. An interactive
+    interpreter has no name.
+    """
+    arguments = getattr(sys, "argv", None) or [""]
+    script = Path(arguments[0])
+    if hasattr(sys, "ps1") or script.name in ("", "-"):
+        return []
+    name = script.parent.name if script.stem == "__main__" else script.stem
+    if name == "-c":
+        name += " " + digest(repr(sys.orig_argv[-len(arguments) :][:1]).encode())
+    own = [one for one in machine.__mro__ if vars(one).get("data_name") == machine.data_name]
+    return sorted({f"{name}:{one.__name__}" for one in own})
+
+
+def _classes_of(machine: type) -> Iterator[str]:
+    """Name each base that defines something, by its file's content: it may run as `__main__`."""
+    for cls in machine.__mro__:
+        members = vars(cls)["__body__"].members if "__body__" in vars(cls) else vars(cls)
+        if cls.__module__ != _OF_MACHINE and any(not name.startswith("__") for name in members):
+            source = b""
+            with suppress(KeyError, OSError, TypeError):  # it has no file
+                source = Path(vars(sys.modules[cls.__module__])["__file__"]).read_bytes()
+            yield f"{cls.__qualname__}@{digest(source)}"
+
+
+def digest(data: bytes) -> str:
+    """Return a short hash."""
+    return sha256(data).hexdigest()[:16]

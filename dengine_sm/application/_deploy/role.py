@@ -1,0 +1,157 @@
+"""Follows whether the code of one node is the service; `service.py` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+import attrs
+
+from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._deploy import loaded_code
+from dengine_sm.application._deploy.service import Admits, Process, Service, Standing
+from dengine_sm.application._doubts import Code, Doubt, doubt
+from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.schema_agreement import Offer
+
+_JOBS_WAIT = (
+    "timers and tasks wait for the service: this process has only queried, and its program is not "
+    "the service's, nor is its code the deployed code (%s). If it is the service, connect with "
+    "host=True"
+)
+
+
+class LocalProcesses(Protocol):
+    """The processes that share a node through `connect`, as far as its role depends on them."""
+
+    @property
+    def process(self) -> Process:
+        """The one that hosts the node."""
+        ...
+
+    def other_processes(self) -> Sequence[Process]:
+        """Return the other live ones that can host."""
+        ...
+
+    def note_standing(self, service: Service, standing: Standing) -> None:
+        """Learn what the host is. It leaves the node to a process with a higher standing."""
+        ...
+
+
+class Claim(NamedTuple):
+    """What a node is, and what it has to record."""
+
+    standing: Standing
+    service: Service
+    has_commanded: bool
+    """Whether a process with this code has sent a command."""
+    is_alone: bool = False
+    """Whether no other service is live."""
+
+
+class Role:
+    """The standing of one run of a node.
+
+    Args:
+        node: its name; empty if it is alone.
+        machine: its newest class.
+        schema: the digest of that class's schema.
+        processes: None for a `Node`, which is always the service.
+    """
+
+    def __init__(
+        self, node: str, machine: MachineClass, schema: str, processes: LocalProcesses | None
+    ) -> None:
+        self._node, self._machine, self._schema, self._processes = node, machine, schema, processes
+        self._own = None if processes is None else processes.process
+        self._decoded: tuple[bytes | None, Service] = None, Service()
+        self.claimed = Claim(Standing.READER, Service(), has_commanded=False)
+        """The last claim that was committed."""
+
+    def own(self) -> Process:
+        """Describe this process."""
+        if self._own is None:
+            machine = self._machine
+            code = loaded_code.digests_of(
+                machine, self._schema, machine.operations, machine.defined_at
+            )
+            self._own = Process(code, loaded_code.program_names(machine), has_commanded=True)
+        return self._own
+
+    def recorded(self, row: bytes | None) -> Service:
+        """Decode the row `SERVICE`."""
+        if row != (decoded := self._decoded)[0]:
+            self._decoded = decoded = row, Service.unpack(row)
+        return decoded[1]
+
+    def claim(
+        self, row: bytes | None, nodes: Mapping[str, Offer], *, is_new: bool, has_jobs: bool
+    ) -> Claim:
+        """Decide what this node is now.
+
+        Args:
+            row: the row `SERVICE`.
+            nodes: the other live nodes.
+            is_new: whether this node begins the data.
+            has_jobs: whether there are timers, tasks or commands of clients to run.
+        """
+        service = self.recorded(row)
+        if self._processes is None and not (self._node or row):
+            return Claim(Standing.SERVICE, service, True)  # nothing shares its directory
+        own, local = self._local()
+        commanders = [
+            one
+            for one in (own, *local)
+            if one.has_commanded and not loaded_code.differences(own.code, one.code)
+        ]
+        has_commanded = self.claimed.has_commanded or bool(commanders)
+        is_first_command = has_commanded and not self.claimed.has_commanded
+        is_alone = not any(one.runs_jobs for one in nodes.values()) and all(
+            service.standing_of(one) < Standing.SERVICE for one in local
+        )
+        standing = Standing.SERVICE if has_commanded or is_new else service.standing_of(own)
+        takes_over = standing is Standing.SUCCESSOR and is_alone
+        if standing < Standing.SERVICE and not takes_over:
+            return Claim(standing, service, False, is_alone)
+
+        is_superseded = not service.has_code_of(own) and service.node not in nodes
+        if is_new or takes_over or is_first_command or is_superseded:
+            service = service.run_by(own, self._node)
+        for one in commanders if is_first_command else ():
+            service = service.with_program_of(one)
+        if is_new and own.programs:
+            service = attrs.evolve(service, admits=max(service.admits, Admits.OBSERVED))
+        commands = [one.has_commanded for one in nodes.values()]
+        commands += [has_commanded, *(one.has_commanded for one in local)]
+        if is_new or takes_over or (has_jobs and not any(commands)):
+            service = service.with_program_of(own)
+        return Claim(Standing.SERVICE, service, has_commanded, is_alone)
+
+    def _local(self) -> tuple[Process, Sequence[Process]]:
+        """Return this process and, until one with its code has sent a command, the others."""
+        if self._processes is None or self.claimed.has_commanded:
+            return self.own(), ()
+        return self._processes.process, self._processes.other_processes()
+
+    def is_changed_by(self, claim: Claim, row: bytes | None) -> bool:
+        """Tell whether a claim has to be committed."""
+        return claim[:3] != (self.claimed.standing, self.recorded(row), self.claimed.has_commanded)
+
+    def adopt(self, claim: Claim, *, has_jobs: bool) -> None:
+        """Act on a claim that is committed, or that has changed nothing."""
+        self.claimed = claim
+        if self._processes is not None:
+            self._processes.note_standing(claim.service, claim.standing)
+        if claim.standing is Standing.READER and claim.is_alone and has_jobs:
+            warn_once("dengine_sm.application", _JOBS_WAIT, self._edits(claim.service))
+
+    def check_command(self, row: bytes | None, command: Code) -> None:
+        """Doubt a command of a process that is not the service, unless it has the deployed code."""
+        service = self.recorded(row)
+        if service.code and not service.has_code_of(self.own()):
+            doubt(Doubt.UNDEPLOYED_CODE, self._edits(service), code=command)
+
+    def _edits(self, service: Service) -> str:
+        names = sorted(loaded_code.differences(self.own().code, service.code))
+        modules = [one for one in names if one not in (loaded_code.CLASS, loaded_code.METHODS)]
+        return f"it differs in {', '.join(modules[:3]) or 'the class'}"
