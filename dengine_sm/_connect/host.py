@@ -27,7 +27,7 @@ from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
-from dengine_sm._base.signatures import offered
+from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._connect.command_socket import MOST_BYTES, CommandServer
 from dengine_sm._connect.custom_batches import EnvelopeServer
 from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine, not_deployed
@@ -47,6 +47,7 @@ from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.target import Directory
+from dengine_sm._history.shared_log import unopened_log
 from dengine_sm._loader.load import ON
 from dengine_sm._retention import covering
 from dengine_sm._urls import is_cache
@@ -60,12 +61,15 @@ from dengine_sm.errors import (
     DEngineError,
     PluginError,
     QueryError,
+    SnapshotError,
     StateDivergenceError,
+    StorageError,
     StorageFormatError,
     StorageLockedError,
     UpgradeRequiredError,
 )
 from dengine_sm.files import storage_errors
+from dengine_sm.log._header import own_log_hint
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._optional import SupportsStoredRetention
 from dengine_sm.node import Node, NodeBuilder
@@ -84,6 +88,8 @@ _AFTER_LASTING_MS = 10_000
 """After a lasting failure, only a call that comes so much later causes another start."""
 _OUTRANKED_MS = 10_000
 """A reader leaves the node to the service only this often, because that may be unable to start."""
+_CACHE_FAULTS = 3
+"""So many starts in a row may fail on the files of a cache before a call hears of it."""
 _RETURN_MS = 3000
 """The time that a displaced host of 0.2.0 has to come back as a standby."""
 
@@ -158,6 +164,7 @@ class Hosting:
         """Whether the last host had a higher version of this custom machine."""
         self._gave_up_ms: int | None = None
         """When a start had a lasting failure, until a call asks for another one."""
+        self._cache_faults = 0
         self._peers: set[asyncio.StreamWriter] = set()
         self._leave = asyncio.Event()
         self._is_closing = False
@@ -215,17 +222,31 @@ class Hosting:
         except StorageLockedError as exc:
             self.obstacle = str(exc)
         except Exception as exc:
-            if str(exc) != str(self.own.failure):  # log each failure once, not each attempt
-                logger.error("%s: cannot host the node: %s", self.directory.path, exc)
-            self.report(Failed(exc))
-            if self._is_lasting(exc):
-                self._gave_up_ms = self.clock.boot_ms()
+            if self._cache_faults < _CACHE_FAULTS and self._may_be_wiped(exc):
+                self._cache_faults += 1
+                self.obstacle = str(exc)
             else:
-                pause_ms = _AFTER_FAILURE_MS
-            self._notify()
+                pause_ms = self._fail(exc)
         self.has_looked.set()
         self._attempt = None
         self._schedule(pause_ms)
+
+    def _may_be_wiped(self, error: Exception) -> bool:
+        """Tell whether a start may have failed because its cache was deleted, or a part of it."""
+        if not is_cache(self.directory.config) or isinstance(error, StorageFormatError):
+            return False
+        is_of_files = isinstance(error, StorageError | SnapshotError | OSError)
+        return is_of_files or not os.path.exists(self.directory.path / "LOCK")
+
+    def _fail(self, error: Exception) -> int:
+        """Let calls raise the error of a start; return the pause before the next attempt."""
+        if str(error) != str(self.own.failure):  # log each failure once, not each attempt
+            logger.error("%s: cannot host the node: %s", self.directory.path, error)
+        self.report(Failed(error))
+        if is_lasting := self._is_lasting(error):
+            self._gave_up_ms = self.clock.boot_ms()
+        self._notify()
+        return _RETRY_MS if is_lasting else _AFTER_FAILURE_MS
 
     def _is_lasting(self, error: Exception) -> bool:
         """Tell whether a custom machine's code has failed, so that each replay would fail alike."""
@@ -382,9 +403,11 @@ class Hosting:
 
     def _meet(self, host: CodeFingerprint, writer: asyncio.StreamWriter) -> None:
         if host.data_name != self.own.code.data_name:
-            raise ConfigError(
-                f"{self.directory.path}: holds {host.data_name}, not {self.own.code.data_name}"
-            )
+            text = f"{self.directory.path}: holds {host.data_name}, not {self.own.code.data_name}"
+            if (config := self.directory.config).log.url:
+                store = attribute(unopened_log(config, self.directory.path / "log")[0], "store")
+                text += f". To give it a log of its own, {own_log_hint(store)}"
+            raise ConfigError(text)
         self.membership.enter()
         self._note_data()
         self._keeps_node_until_ms = -math.inf
@@ -428,6 +451,7 @@ class Hosting:
             if not self._leave.is_set():
                 self.node, self._own_sockets = node, self._sockets()
                 self._schedule(_CHECK_SOCKETS_MS)
+                self._cache_faults = 0
                 self.report(Happened.NODE_SERVING)
                 self._offer_retention()
                 logger.info("%s: process %d hosts the node", self.directory.path, os.getpid())

@@ -155,6 +155,44 @@ def test_a_host_whose_cache_was_deleted_leaves_that_of_the_next_alone(on, url):
     assert first.execute(Counter.add) == 3
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["open", "fetch_snapshot", "name_format"])
+def test_a_cache_that_vanishes_during_a_start_fails_no_call(on, tmp_path, monkeypatch, step):
+    method = getattr(SharedLog, step)
+
+    async def delete_after(*arguments, **options):
+        monkeypatch.setattr(SharedLog, step, method)
+        result = await method(*arguments, **options)
+        shutil.rmtree(tmp_path / "a")
+        return result
+
+    monkeypatch.setattr(SharedLog, step, delete_after)
+
+    assert on("a").execute(Counter.add) == 1
+
+
+@pytest.mark.slow
+def test_a_cache_that_keeps_failing_is_reported(on, monkeypatch):
+    async def fail(*_, **__):
+        raise OSError("the disk is broken")
+
+    monkeypatch.setattr(SharedLog, "open", fail)
+
+    with pytest.raises(OSError, match="the disk is broken"):
+        on("a").execute(Counter.add)
+
+
+@pytest.mark.slow
+def test_another_application_on_the_same_host_learns_the_remedy(on, url):
+    class Other(Machine):
+        count: int = 0
+
+    on("a").open()
+
+    with pytest.raises(ConfigError, match="a log of its own"), connect(Other, url):
+        pass
+
+
 def test_creating_a_log_can_be_forbidden(on, url, tmp_path):
     for options in ({"create": False}, {"host": False}):
         with pytest.raises(CommitLogError, match="does not exist, and creating a log is forbid"):
