@@ -22,7 +22,7 @@ class InMemory(Transport):
         if event := envelope.get_event():
             events.put(event)
 
-sentry_sdk.init = functools.partial(sentry_sdk.init, transport=InMemory)
+sentry_sdk.init = functools.partial(sentry_sdk.init, transport=InMemory())
 """
 AFTER = """
 import json
@@ -45,7 +45,9 @@ with connect(Shop, "./data") as shop:
 
 @pytest.mark.slow
 def test_sentry_starts_and_reports_a_crashed_task_without_its_arguments(tmp_path):
-    example = GUIDE.read_text().partition("## Sentry")[2].partition("```py\n")[2].partition("```")[0]
+    example = (
+        GUIDE.read_text().partition("## Sentry")[2].partition("```py\n")[2].partition("```")[0]
+    )
     (tmp_path / "service.py").write_text(BEFORE + example + AFTER)
     environment = {name: value for name, value in os.environ.items() if "SENTRY" not in name}
 
