@@ -200,7 +200,9 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             can_start = own.may_host and own.failure is None
             return own, Action.CHALLENGE if can_start else Action.HOLD_CALLS
         case SuccessorAnnounced(successor):
-            return attrs.evolve(own, is_superseded=successor.supersedes(own.code)), Action.NOTHING
+            # A reader with the successor's code would lose the node to the earlier host again.
+            defers = successor.supersedes(own.code) or not own.code.has_commanded
+            return attrs.evolve(own, is_superseded=defers), Action.NOTHING
         case Happened.HOST_LOST:
             return attrs.evolve(own, host=None), Action.NOTHING
         case Happened.NODE_FREE:

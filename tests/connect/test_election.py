@@ -123,6 +123,8 @@ TABLE = {
     "a standby does not defer to its own code":
         (C(NEW, is_superseded=True), UNREAD, SuccessorAnnounced(NEW), A.NOTHING,
          {"is_superseded": False}),
+    "a reader defers to a successor with its own code":
+        (C(reading(NEW)), UNREAD, SuccessorAnnounced(NEW), A.NOTHING, {"is_superseded": True}),
     "a lost host gets no more calls":
         (C(OLD, host=OLD), UNREAD, H.HOST_LOST, A.NOTHING, {"host": None}),
     "a standby competes for a free node":
