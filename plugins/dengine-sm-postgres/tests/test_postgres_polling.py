@@ -56,9 +56,7 @@ async def test_a_notification_wakes_a_reader_that_would_never_poll(
 
 
 @pytest.mark.slow
-async def test_a_contended_reader_has_its_poll_waiting_on_the_server(
-    database, monkeypatch
-):
+async def test_a_contended_reader_has_its_poll_waiting_on_the_server(database, monkeypatch):
     monkeypatch.setattr(_polling, "_CONTENDED_S", 3600)
     sleeping = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
     async with opened(**database.options()) as reader, opened(**database.options()) as writer:
