@@ -35,7 +35,8 @@ class Program:
 
     def __call__(self, expression):
         print(expression, file=self._process.stdin, flush=True)
-        assert (line := self._process.stdout.readline()), self.log()
+        line = self._process.stdout.readline()
+        assert line, self.log()
         return json.loads(line)
 
     def log(self):

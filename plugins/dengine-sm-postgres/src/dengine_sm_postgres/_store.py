@@ -214,7 +214,8 @@ class PostgresStore:
                 continue
             self._poll = None
             if place == after and not poll.cancelled():
-                return poll.result()
+                poll.result()  # raises its error
+                return
 
     async def _ask(self, after: Place, has_sessions: bool) -> None:
         is_long = self._schedule.begin_poll(time.monotonic()) and has_sessions
