@@ -3,7 +3,7 @@
     python -m benchmarks.chart [--release 0.4.0 OUTPUT...]
 
 Each OUTPUT holds what a benchmark has printed. Its lines replace the figures of the rows that have
-the same `title`. A row without a ratio is not shown.
+the same `title`. A row without a peer has a count, not a rate. A row without a figure is not shown.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ _PRINTED = re.compile(
     r"ratio (?P<ratio>[\d.]+) +\((?P<low>[\d.]+) to (?P<high>[\d.]+)\)$",
     re.M,
 )
+_COUNTED = re.compile(r"^(?P<title>.+?) +count (?P<rate>[\d.]+)$", re.M)
 _WIDTH, _LEFT, _RIGHT, _LINE = 720, 236, 660, 20
 # The chart has a background of its own, since a page's theme may differ from the system's.
 _STYLE = """
@@ -54,7 +55,7 @@ def read_rows() -> list[Row]:
 def enter(rows: list[Row], output: str, release: str) -> list[str]:
     """Put a benchmark's figures into the rows, and return the titles that have no row."""
     by_title, unknown = {row["title"]: row for row in rows}, []
-    for line in _PRINTED.finditer(output):
+    for line in (*_PRINTED.finditer(output), *_COUNTED.finditer(output)):
         if row := by_title.get(line["title"]):
             row.update(line.groupdict(), rate=line["rate"].replace(",", ""), release=release)
         else:
@@ -132,6 +133,9 @@ def _svg(rows: list[Row]) -> str:
 def _table(rows: list[Row]) -> str:
     if not rows:
         return "This has not been measured yet.\n"
+    if not rows[0]["peer"]:
+        counts = (f"| {row['name']} | {row['rate']} | {row['release']} |\n" for row in rows)
+        return "| Figure | Ours | Release |\n|---|---:|---|\n" + "".join(counts)
     lines = ["| Workload | Ours | Compared with | Ratio | Release |", "|---|---:|---|---:|---|"]
     for row in rows:
         rate = f"{int(row['rate']):,}/s" if row["rate"] else ""
@@ -143,7 +147,7 @@ def _table(rows: list[Row]) -> str:
 
 def generated(rows: list[Row]) -> dict[Path, str]:
     """Return the text that the chart and each page should have."""
-    measured = [row for row in rows if row["ratio"]]
+    measured = [row for row in rows if row["ratio"] or row["rate"]]
     charted = [row for row in measured if row["charted"]]
 
     def fill(marked: re.Match[str]) -> str:

@@ -116,8 +116,8 @@ class ShopStore:
 class OrmStore:
     """The same calls on the ORM."""
 
-    def __init__(self, url: str, *pragmas: str) -> None:
-        self._engine = sa.create_engine(url)
+    def __init__(self, url: str, *pragmas: str, **options: Any) -> None:
+        self._engine = sa.create_engine(url, **options)
         for pragma in pragmas:
             sa.event.listen(self._engine, "connect", partial(self._set, pragma))
         _Base.metadata.create_all(self._engine)

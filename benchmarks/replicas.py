@@ -98,22 +98,23 @@ def _main_of(cache: Path, serve: Callable[..., None], *arguments: object) -> Non
 
 
 @contextmanager
-def _process(cache: Path, serve: Callable[..., None], *arguments: object) -> Iterator[Pipe]:
+def process(cache: Path, serve: Callable[..., None], *arguments: object) -> Iterator[Pipe]:
     """Yield a pipe to a new process, once that has connected."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
-    process = context.Process(target=_main_of, args=(cache, serve, theirs, *arguments))
-    process.start()
+    child = context.Process(target=_main_of, args=(cache, serve, theirs, *arguments))
+    child.start()
     theirs.close()
     ours.recv()
     try:
         yield ours
     finally:
         ours.send(None)
-        process.join()
+        child.join()
 
 
-def _ask(pipes: Sequence[Pipe], requests: Sequence[object]) -> float:
+def ask(pipes: Sequence[Pipe], requests: Sequence[object]) -> float:
+    """Send each process its request, and return the sum of their rates."""
     for pipe, request in zip(pipes, requests, strict=True):
         pipe.send(request)
     return float(sum(pipe.recv() for pipe in pipes))
@@ -126,14 +127,14 @@ def _compare_calls(root: Path, url: str, orders: int, round_s: float) -> None:
     os.environ["DENGINE_SM_CACHE_DIR"] = str(root / "loader")
     with connect(Shop, url) as shop:
         fill(ShopStore(shop), 0, orders)
-    worker = partial(_process, root / "workers", _serve_worker, url, orders, round_s)
+    worker = partial(process, root / "workers", _serve_worker, url, orders, round_s)
     with worker() as first, worker() as second:
         for kind, title in _ROWS.items():
             peer = partial(_rate, _calls(orm, orm)[kind], orders, round_s)
             for name, pipe in ("first", first), ("second", second):
                 compare(
                     f"{title}, {name}",
-                    partial(_ask, [pipe], [kind]),
+                    partial(ask, [pipe], [kind]),
                     peer,
                     "SQLAlchemy on PostgreSQL",
                 )
@@ -144,12 +145,12 @@ def _compare_hosts(root: Path, urls: Sequence[str], round_s: float) -> None:
     """Three hosts share one log; a single host has another, so that no idle node follows it."""
     with ExitStack() as stack:
         one, *three = (
-            stack.enter_context(_process(root / f"host-{number}", _serve_host, url, round_s))
+            stack.enter_context(process(root / f"host-{number}", _serve_host, url, round_s))
             for number, url in enumerate([urls[0], *[urls[1]] * 3])
         )
         shares = [len(range(_CALLERS)[number::3]) for number in range(3)]
         title = f"three hosts writing, {_CALLERS} callers in all"
-        compare(title, partial(_ask, three, shares), partial(_ask, [one], [_CALLERS]), "one host")
+        compare(title, partial(ask, three, shares), partial(ask, [one], [_CALLERS]), "one host")
 
 
 def run(directory: Path, orders: int = ORDERS, round_s: float = ROUND_S) -> None:

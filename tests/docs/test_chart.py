@@ -28,3 +28,12 @@ def test_the_output_of_a_benchmark_is_entered(capsys):
     assert "| 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["benchmarks.md"]
     assert "bookings, 1 worker: 0.25" in texts["README.md"]
     assert ">0.25</text>" in texts["ratios.svg"]
+
+
+def test_a_count_is_entered():
+    rows = chart["read_rows"]()
+
+    chart["enter"](rows, "an idle host: connections      count 7\n", "9.9")
+
+    texts = {path.name: text for path, text in chart["generated"](rows).items()}
+    assert "| connections | 7 | 9.9 |" in texts["benchmarks.md"]
