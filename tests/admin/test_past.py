@@ -217,7 +217,7 @@ async def test_keys_and_values_are_restored_to_a_time_also_with_a_higher_revisio
 
 def test_retention_by_age_and_size_holds_for_every_process_of_a_directory(tmp_path):
     def snapshot(connection):
-        connection.execute(SITE.do, "self.users.add(User('x' * 10_000))")
+        connection.execute(SITE.do, "self.users.add(User('x' * 50_000))")
         cli("snapshot", "--target", tmp_path)
         return sorted((tmp_path / "snapshots").iterdir())
 
@@ -233,7 +233,7 @@ def test_retention_by_age_and_size_holds_for_every_process_of_a_directory(tmp_pa
         assert snapshot(script)[:4] == paths[1:]
         assert status(tmp_path)["history"]["position"] == int(paths[1].name[21:])
 
-        with connect(SITE, tmp_path, history=HistorySection(max_bytes=230_000)) as other:
+        with connect(SITE, tmp_path, history=HistorySection(max_bytes=1_230_000)) as other:
             assert len(snapshot(other)) == 3
 
 
