@@ -52,7 +52,7 @@ from dengine_sm._loader.load import ON
 from dengine_sm._retention import covering
 from dengine_sm._urls import is_cache
 from dengine_sm.application import Rejected
-from dengine_sm.application._internal import Process, Service, Standing, loaded_code
+from dengine_sm.application._internal import Claim, Process, Standing, loaded_code
 from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
 from dengine_sm.contract import Survives
 from dengine_sm.errors import (
@@ -331,9 +331,12 @@ class Hosting:
         """What decides whether this process is the service."""
         return attrs.evolve(self._process, has_commanded=self.membership.has_commanded)
 
-    def note_standing(self, service: Service, standing: Standing) -> None:
+    def note_claim(self, claim: Claim) -> None:
         """Leave the node to a process that is the service, or that can become it."""
+        standing, service = claim.standing, claim.service
         self.membership.service = service
+        if standing is Standing.SERVICE and claim.is_alone:
+            self._process = attrs.evolve(self._process, has_served=True)
         if standing is Standing.SERVICE or self.clock.boot_ms() < self._keeps_node_until_ms:
             return
         if any(service.standing_of(one) > standing for one in self.other_processes()):

@@ -9,6 +9,7 @@ from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.table import items_among
 from dengine_sm.application._deploy import loaded_code
 from dengine_sm.application._deploy.plan import Plan, plan_of
+from dengine_sm.application._deploy.role import Claim
 from dengine_sm.application._deploy.service import Process, Service, Standing
 from dengine_sm.application._doubts import StrictError
 from dengine_sm.application._inspect import browse, dump, pending_tasks, schema_reader, tabular

@@ -52,6 +52,7 @@ class NodeContext:
     """Returns the names of the nodes that follow a shared log."""
     reaches_log: Callable[[], Awaitable[bool]] | None = None
     """Tells whether a shared log answers at once."""
+    runs_tasks: bool = True
     is_visitor: bool = False
     """See `NodeCore.is_visitor`."""
 

@@ -303,6 +303,7 @@ class NodeCore:
             processes=self._processes,
             members=self._members,
             reaches_log=self._reaches_log,
+            runs_tasks=self.config.node.run_tasks,
             is_visitor=self.is_visitor,
         )
         self.front = self.committer = Committer(open_evaluator(context))

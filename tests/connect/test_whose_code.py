@@ -215,3 +215,69 @@ def test_a_rolling_upgrade_from_0_4_0(programs, tmp_path_factory):
     first.stop()
     assert (second(QUOTE), prices_of_jobs(programs, second)) == (49, {49})
     assert notebook(QUOTES) == 5
+
+
+@on_both
+def test_a_worker_that_only_runs_jobs_is_the_service(programs):
+    def enqueue(source, delay_s):
+        script = programs.start("enqueue", source)
+        assert script(f"db.execute(App.plan, {delay_s})") is None
+        script.stop()
+
+    programs.start("enqueue", SERVICE)("db.open(), db.close()")
+    worker = programs.start("worker", SERVICE)
+    assert worker(QUOTES) == 0
+    enqueue(BRANCH, 1.5)
+    until(lambda: invoices(programs))
+    enqueue(SERVICE, 3600)
+    assert prices_of_jobs(programs, programs.start("tool", SERVICE, "host=False")) == {49}
+    worker.stop()
+
+    edited = programs.start("worker", SERVICE.replace("49", "50"))
+    assert edited(QUOTES) == 0
+    assert "role" not in edited("db.status()['machine']")
+
+
+@on_both
+def test_a_report_beside_the_service_does_not_become_its_program(programs):
+    service = programs.start("service", PERIODIC)
+    assert service(QUOTES) == 0
+    report = programs.start("report", PERIODIC)
+    assert report(QUOTES) == 0
+    report.stop(), service.kill()
+
+    report = programs.start("report", PERIODIC.replace("49", "1"))
+    assert report(QUOTES) == 0
+
+    until(lambda: WAITING in report.log())
+    assert {*invoices(programs)} <= {(49, 49)}
+
+
+@pytest.mark.parametrize("programs", ["directory"], indirect=True)
+def test_host_true_forgets_the_programs_of_before(programs):
+    for script, options in ("service", ""), ("report", ""), ("service", "host=True"):
+        program, before = programs.start(script, PERIODIC, options), len(invoices(programs))
+        assert program(QUOTES) == 0
+        until(lambda before=before: len(invoices(programs)) > before)
+        program.stop()
+
+    report = programs.start("report", PERIODIC.replace("49", "1"))
+    assert report(QUOTES) == 0
+
+    until(lambda: WAITING in report.log())
+
+
+@on_a_url
+def test_a_worker_takes_the_tasks_that_the_service_leaves(programs, tmp_path_factory):
+    release = Release.from_history(tmp_path_factory.mktemp("release"), "117e0d6")
+    (config := programs.directory / "web.toml").write_text(
+        f'log.url = "{programs.location}"\nnode.run_tasks = false\nserver.enabled = false\n'
+    )
+    web = programs.start("web", SERVICE, python=["env", f"DATA={config}", *release.python])
+    assert web("db.execute(App.charge)") is None
+
+    worker = programs.start("worker", SERVICE)
+    assert worker(QUOTES) == 0
+
+    until(lambda: invoices(programs))
+    assert "role" not in worker("db.status()['machine']")

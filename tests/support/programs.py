@@ -42,6 +42,9 @@ class Program:
     def log(self):
         return self._log.read_text()
 
+    def kill(self):
+        self._process.kill()
+
     def stop(self):
         self._process.stdin.close()
         assert self._process.wait() == 0, self.log()

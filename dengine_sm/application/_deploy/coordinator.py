@@ -24,6 +24,7 @@ import attrs
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_daemon
 from dengine_sm.application._containers.layout import NEXT_DUE, SCHEMA, SERVICE
 from dengine_sm.application._deploy.peers import POLL_S, Peers
@@ -89,6 +90,12 @@ class SupportsProcesses(Protocol):
     processes: Processes | None
 
 
+class _SupportsTaskSwitch(Protocol):
+    """An `EvaluationContext` whose node may leave the tasks to others."""
+
+    runs_tasks: bool
+
+
 class Deployer:
     """The deploy of one run of a node.
 
@@ -121,7 +128,9 @@ class Deployer:
         newest = self._state().newest
         schema = self._offer.versions[newest.version].hex()
         self.role = Role(context.node, newest, schema, self._processes)
-        self.is_service = False
+        self.is_service = self._has_had_jobs = False
+        tasks = offered(context, _SupportsTaskSwitch)
+        self._runs_tasks = tasks is None or tasks.runs_tasks
         self._role_s = math.inf
         """When to look whether the role has changed."""
         self._is_commanded = self._processes is None
@@ -159,21 +168,21 @@ class Deployer:
         elif self._processes is not None and self._drops():
             self._processes.deploys_on("started_with_drops")
 
-    async def _announce(self, has_calls: bool = False) -> None:
+    async def _announce(self) -> None:
         """Commit this node's claim to its role, and the offer that goes with it."""
-        has_jobs, claims = has_calls or self._has_jobs(), list[Claim]()
-        await self._commit(lambda new: claims.append(self._claim_in(new, has_jobs)))
+        self._has_had_jobs, claims = self._has_had_jobs or self._has_jobs(), list[Claim]()
+        await self._commit(lambda new: claims.append(self._claim_in(new)))
         claim = claims[-1]  # an evaluation may have been repeated
         self._state().runs_jobs = self.is_service = claim.standing is Standing.SERVICE
         self._offered = self._offer_for(claim)
         self.peers.update(self._state(), self._offered)
-        self.role.adopt(claim, has_jobs=self._has_jobs())
+        self.role.adopt(claim)
         self._plan_offer()
         if self._processes is not None:
             self._look_s = 0.0 if self.is_service else math.inf
         if not self.is_service:
             self._abandon_check()
-        is_settled = claim.has_commanded and not self._context.node
+        is_settled = claim.is_known and claim.has_commanded and not self._context.node
         self._role_s = math.inf if is_settled else time.monotonic() + _LOOK_S
 
     def _plan_offer(self) -> None:
@@ -182,14 +191,20 @@ class Deployer:
 
     def _offer_for(self, claim: Claim) -> Offer:
         commands = self._offer.commands if claim.standing is Standing.SERVICE else frozenset()
-        return attrs.evolve(self._offer, commands=commands, has_commanded=claim.has_commanded)
+        is_known = claim.is_known and self._runs_tasks
+        return attrs.evolve(self._offer, commands=commands, is_known=is_known)
 
-    def _claim_in(self, evaluation: Evaluation, has_jobs: bool) -> Claim:
+    def _claim(self, row: bytes | None, offers: dict[str, Offer], *, is_new: bool) -> Claim:
+        """Ask the role. Nodes that were killed, or that leave the tasks undone, do not count."""
+        live = {name: one for name, one in offers.items() if name not in self.peers.gone}
+        live = {} if self._state().has_neglected_tasks else live
+        return self.role.claim(row, live, is_new=is_new, has_jobs=self._has_had_jobs)
+
+    def _claim_in(self, evaluation: Evaluation) -> Claim:
         rows, node = evaluation.rows, self._context.node
         is_new, row = rows.get(SCHEMA) is None, rows.get(SERVICE)
         offers = schema_agreement.offers(rows, node) if node else {}
-        live = {name: one for name, one in offers.items() if name not in self.peers.gone}
-        claim = self.role.claim(row, live, is_new=is_new, has_jobs=has_jobs)
+        claim = self._claim(row, offers, is_new=is_new)
         evaluation.is_visitor = claim.standing is not Standing.SERVICE
         if claim.standing is Standing.READER:
             schema_agreement.withdraw(rows, [node])  # it may have been the service
@@ -248,8 +263,9 @@ class Deployer:
         self._state().runs_jobs = self.is_service  # a rebuild replaces the state
         is_undecided = not self.role.claimed.has_commanded
         has_calls = is_undecided and not all(isinstance(one, bytes) for one in requests)
+        self._has_had_jobs = self._has_had_jobs or has_calls or self._has_jobs()
         if (self._context.node and self._must_offer()) or self._has_new_role(has_calls):
-            await self._renew_offer(has_calls)
+            await self._renew_offer()
         if not self.is_service:
             return
         if self._checking is not None:
@@ -278,11 +294,12 @@ class Deployer:
         if not has_calls and (self._role_s == math.inf or time.monotonic() < self._role_s):
             return False
         self._role_s, row = time.monotonic() + _LOOK_S, self._state().watched[SERVICE]
-        has_jobs = has_calls or self._has_jobs()
-        claim = self.role.claim(row, self.peers.offers, is_new=False, has_jobs=has_jobs)
+        claim = self._claim(row, self.peers.offers, is_new=False)
         if self.role.is_changed_by(claim, row):
             return True
-        self.role.adopt(claim, has_jobs=self._has_jobs())
+        self.role.adopt(claim)
+        if self._has_jobs():  # not at the start, when a script may be about to send a command
+            self.role.warn_of_jobs()
         return False
 
     def _has_jobs(self) -> bool:
@@ -354,10 +371,10 @@ class Deployer:
             return False
         return not self._processes.deploys_on("loss_possible")  # no process has sent a command
 
-    async def _renew_offer(self, has_calls: bool) -> None:
+    async def _renew_offer(self) -> None:
         was_service, self._has_failed = self.is_service, False
         self._plan_offer()
-        await self._announce(has_calls)
+        await self._announce()
         if self.is_service and not was_service and self._state().watched[NEXT_DUE]:
             with suppress(DEngineError):  # the node looks for its next timer after any entry
                 await self._context.append(b"")

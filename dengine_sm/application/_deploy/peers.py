@@ -52,10 +52,11 @@ class Peers:
         self._row, self._own, before = state.watched[NODES], own, self.other_code
         self.offers = offers = schema_agreement.offers(state.rows) if self._node else {}
         is_listed = offers.pop(self._node, None) is not None
+        has_begun = is_listed or not own.runs_jobs  # a reader makes no offer
         self.other_code = {
             name: one
             for name, one in offers.items()
-            if is_listed and (own.has_other_schema(one) or own.commands != one.commands)
+            if has_begun and (own.has_other_schema(one) or own.commands != one.commands)
         }
         if self.other_code and self._log and (self._watching is None or self._watching.done()):
             self._watching = asyncio.create_task(self._watch(self._log))

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-import attrs
-
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._deploy import loaded_code
-from dengine_sm.application._deploy.service import Admits, Process, Service, Standing
+from dengine_sm.application._deploy.service import Process, Service, Standing
 from dengine_sm.application._doubts import Code, Doubt, doubt
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.schema_agreement import Offer
@@ -33,7 +31,7 @@ class LocalProcesses(Protocol):
         """Return the other live ones that can host."""
         ...
 
-    def note_standing(self, service: Service, standing: Standing) -> None:
+    def note_claim(self, claim: Claim) -> None:
         """Learn what the host is. It leaves the node to a process with a higher standing."""
         ...
 
@@ -45,6 +43,8 @@ class Claim(NamedTuple):
     service: Service
     has_commanded: bool
     """Whether a process with this code has sent a command."""
+    is_known: bool = False
+    """Whether it is the service, and has sent a command itself or is a recorded program."""
     is_alone: bool = False
     """Whether no other service is live."""
 
@@ -93,11 +93,11 @@ class Role:
             row: the row `SERVICE`.
             nodes: the other live nodes.
             is_new: whether this node begins the data.
-            has_jobs: whether there are timers, tasks or commands of clients to run.
+            has_jobs: whether this node has seen timers, tasks or commands of clients.
         """
         service = self.recorded(row)
         if self._processes is None and not (self._node or row):
-            return Claim(Standing.SERVICE, service, True)  # nothing shares its directory
+            return Claim(Standing.SERVICE, service, True, True)  # nothing shares its directory
         own, local = self._local()
         commanders = [
             one
@@ -112,38 +112,42 @@ class Role:
         standing = Standing.SERVICE if has_commanded or is_new else service.standing_of(own)
         takes_over = standing is Standing.SUCCESSOR and is_alone
         if standing < Standing.SERVICE and not takes_over:
-            return Claim(standing, service, False, is_alone)
+            return Claim(standing, service, False, is_alone=is_alone)
 
         is_superseded = not service.has_code_of(own) and service.node not in nodes
         if is_new or takes_over or is_first_command or is_superseded:
             service = service.run_by(own, self._node)
         for one in commanders if is_first_command else ():
             service = service.with_program_of(one)
-        if is_new and own.programs:
-            service = attrs.evolve(service, admits=max(service.admits, Admits.OBSERVED))
-        commands = [one.has_commanded for one in nodes.values()]
-        commands += [has_commanded, *(one.has_commanded for one in local)]
-        if is_new or takes_over or (has_jobs and not any(commands)):
+        has_known_peer = any(one.is_known for one in nodes.values()) or any(
+            one.has_commanded or (service.lists(one) and service.has_code_of(one)) for one in local
+        )
+        if is_new or (has_jobs and not (has_known_peer or own.is_declared)):
             service = service.with_program_of(own)
-        return Claim(Standing.SERVICE, service, has_commanded, is_alone)
+        is_known = own.has_commanded or service.lists(own)
+        return Claim(Standing.SERVICE, service, has_commanded, is_known, is_alone)
 
     def _local(self) -> tuple[Process, Sequence[Process]]:
-        """Return this process and, until one with its code has sent a command, the others."""
-        if self._processes is None or self.claimed.has_commanded:
+        """Return this process and, until it has sent a command, the others."""
+        if self._processes is None:
             return self.own(), ()
-        return self._processes.process, self._processes.other_processes()
+        own = self._processes.process
+        return own, () if own.has_commanded else self._processes.other_processes()
 
     def is_changed_by(self, claim: Claim, row: bytes | None) -> bool:
         """Tell whether a claim has to be committed."""
-        return claim[:3] != (self.claimed.standing, self.recorded(row), self.claimed.has_commanded)
+        return claim[:4] != self.claimed._replace(service=self.recorded(row))[:4]
 
-    def adopt(self, claim: Claim, *, has_jobs: bool) -> None:
+    def adopt(self, claim: Claim) -> None:
         """Act on a claim that is committed, or that has changed nothing."""
         self.claimed = claim
         if self._processes is not None:
-            self._processes.note_standing(claim.service, claim.standing)
-        if claim.standing is Standing.READER and claim.is_alone and has_jobs:
-            warn_once("dengine_sm.application", _JOBS_WAIT, self._edits(claim.service))
+            self._processes.note_claim(claim)
+
+    def warn_of_jobs(self) -> None:
+        """Say that the jobs wait, if this node is a reader and no service is live."""
+        if self.claimed.standing is Standing.READER and self.claimed.is_alone:
+            warn_once("dengine_sm.application", _JOBS_WAIT, self._edits(self.claimed.service))
 
     def check_command(self, row: bytes | None, command: Code) -> None:
         """Doubt a command of a process that is not the service, unless it has the deployed code."""

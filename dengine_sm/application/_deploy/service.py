@@ -1,7 +1,8 @@
 """Which processes are the service. Only they run timers and tasks, deploy, or hold up a deploy.
 
 A process is the service if it has sent a command or has the deployed code. A later start of the
-service's program becomes the service, whatever its code, once no other service is live.
+service's program becomes the service, whatever its code, once no other service is live. A program
+is the service's if it has begun the data, has sent a command, or has had the jobs to itself.
 
 The row `SERVICE` has the fields of `Service`. Nodes up to 0.4.0 neither read nor change it.
 """
@@ -30,6 +31,8 @@ class Process:
     is_declared: bool = False
     """Whether it says `host=True`."""
     has_commanded: bool = False
+    has_served: bool = False
+    """Whether it has been the only service; only the process itself knows that."""
 
 
 class Standing(IntEnum):
@@ -41,17 +44,6 @@ class Standing(IntEnum):
     SERVICE = 2
 
 
-class Admits(IntEnum):
-    """Which programs count as the service's. The value in the row only grows."""
-
-    ANY = 0
-    """None has shown itself as the service yet, as in the data of 0.4.0."""
-    OBSERVED = 1
-    """Those that have sent a command, or have had jobs to run while no such program was live."""
-    COMMANDING = 2
-    """Only those that have sent a command, because the service says `host=True`."""
-
-
 @attrs.frozen
 class Service:
     """What the data records of its service."""
@@ -61,7 +53,8 @@ class Service:
     node: str = ""
     """The node that has recorded the code. Once it has gone, another service records its own."""
     programs: list[str] = attrs.field(factory=list)
-    admits: int = Admits.ANY
+    is_declared: bool = False
+    """Whether the service says `host=True`, so that only a command adds a program."""
 
     @classmethod
     def unpack(cls, row: bytes | None) -> Service:
@@ -70,7 +63,7 @@ class Service:
 
     def pack(self) -> bytes:
         """Encode the row."""
-        return encode([self.code, self.node, self.programs, int(self.admits)])
+        return encode([self.code, self.node, self.programs, self.is_declared])
 
     def has_code_of(self, process: Process) -> bool:
         """Tell whether a process has the deployed code."""
@@ -80,8 +73,14 @@ class Service:
         """Return what a process is by this record."""
         if process.has_commanded or self.has_code_of(process):
             return Standing.SERVICE
-        is_known = self.admits == Admits.ANY or any(map(self.programs.count, process.programs))
-        return Standing.SUCCESSOR if is_known else Standing.READER
+        # Without a program, as in the data of 0.4.0, any process may be the service.
+        has_served = process.has_served and bool(process.programs)
+        may_follow = not self.is_declared and (has_served or not self.programs)
+        return Standing.SUCCESSOR if may_follow or self.lists(process) else Standing.READER
+
+    def lists(self, process: Process) -> bool:
+        """Tell whether the program of a process is recorded."""
+        return any(one in self.programs for one in process.programs)
 
     def run_by(self, process: Process, node: str) -> Service:
         """Record the code of a process as the deployed code."""
@@ -92,9 +91,9 @@ class Service:
     def with_program_of(self, process: Process) -> Service:
         """Record the program of a process that is the service."""
         if process.is_declared:  # each start says so again, and a process that does not is another
-            return attrs.evolve(self, admits=Admits.COMMANDING)
-        if not process.programs or (self.admits == Admits.COMMANDING and not process.has_commanded):
+            programs = [] if self.lists(process) else self.programs
+            return attrs.evolve(self, programs=programs, is_declared=True)
+        if self.is_declared and not process.has_commanded:
             return self
         new = [one for one in process.programs if one not in self.programs]
-        admits = max(self.admits, Admits.OBSERVED if process.has_commanded else Admits.ANY)
-        return attrs.evolve(self, programs=(self.programs + new)[-_MOST_PROGRAMS:], admits=admits)
+        return attrs.evolve(self, programs=(self.programs + new)[-_MOST_PROGRAMS:])

@@ -1,6 +1,6 @@
 """Which code each node of a cluster offers, and which deploys that allows.
 
-The row `NODES` has `{node: [time, versions, schedules, indexes, commands, has_commanded]}`; see
+The row `NODES` has `{node: [time, versions, schedules, indexes, commands, is_known]}`; see
 `Offer`. Nodes up to 0.3.0 write only the time and the versions, and those of 0.4.0 omit the last
 field; all keep the rest of the others' offers. A node that only reads makes no offer.
 """
@@ -37,15 +37,15 @@ class Offer:
     """Those of all processes that share the node."""
     commands: frozenset[bytes] = frozenset()
     """The ids of their signatures; none while the node waits to become the service."""
-    has_commanded: bool = True
-    """False while the processes with its code have only queried."""
+    is_known: bool = True
+    """Whether it runs timers and tasks, and has sent a command or is a recorded program."""
     is_earlier_release: bool = False
     """Whether the node runs 0.3.0 or earlier, which expects to agree to every deploy."""
 
     @property
     def runs_jobs(self) -> bool:
         """Whether the node is the service."""
-        return self.has_commanded or bool(self.commands)
+        return self.is_known or bool(self.commands)
 
     def has_other_schema(self, other: Offer) -> bool:
         """Tell whether another offer has, or may have, another schema or other schedules."""
@@ -84,7 +84,7 @@ def announce(rows: Overlay, own: Offer, node: str, elapsed_ms: int) -> None:
     """Offer a program's code; a node without a name is alone."""
     if node:
         declared = own.versions, own.schedules, sorted(own.indexes), sorted(own.commands)
-        record_heartbeat(rows, node, elapsed_ms, *declared, own.has_commanded)
+        record_heartbeat(rows, node, elapsed_ms, *declared, own.is_known)
     elif rows.get(NODES):
         rows.update({NODES: None})  # of the cluster that a backup came from
 
@@ -105,9 +105,9 @@ def offers(rows: Rows, but: str = "") -> dict[str, Offer]:
 def _offer_in(versions: dict[int, bytes], *declared: Any) -> Offer:
     if len(declared) < 3:
         return Offer(versions, is_earlier_release=True)
-    schedules, indexes, commands, has_commanded = (*declared, True)[:4]
+    schedules, indexes, commands, is_known = (*declared, True)[:4]
     indexes = frozenset(map(tuple, indexes))
-    return Offer(versions, schedules, indexes, frozenset(commands), has_commanded)
+    return Offer(versions, schedules, indexes, frozenset(commands), is_known)
 
 
 def live(rows: Rows) -> dict[str, dict[int, bytes]]:

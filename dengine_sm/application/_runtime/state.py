@@ -116,6 +116,8 @@ class ApplicationState(ReadableState):
         """Whether this program's schema is known to be the one in force."""
         self.runs_jobs = True
         """False while the node's process is not the service."""
+        self.has_neglected_tasks = False
+        """Whether such a node has seen that no other one takes the due tasks."""
         self.waiting_tasks: dict[Any, str] = {}
         self.watched: dict[bytes, bytes | None] = {}
         """The rows that a node asks for after every chunk."""

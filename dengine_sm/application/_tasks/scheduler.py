@@ -91,6 +91,7 @@ class TaskRunner:
         """From when this node tries to hand the lease over, and until when it takes none."""
         self._log = offered(context, _SupportsProbe)
         self._may_take_over = False
+        self._attended_s = time.monotonic()
         self._grace_s = 0.0
         """Until when the lease stays with another node, because the log was out of reach."""
 
@@ -103,6 +104,7 @@ class TaskRunner:
                 self._set_missing_aside()
                 try:
                     await self._watch_holder()
+                    await self._watch_service()
                     if self._start_due() or self._attempts.outcomes:
                         await self._report()
                         continue
@@ -174,6 +176,15 @@ class TaskRunner:
             if not await self._log.reaches_log():
                 self._grace_s = time.monotonic() + _RECOVERY_S
             self._may_take_over = time.monotonic() >= self._grace_s
+
+    async def _watch_service(self) -> None:
+        """Notice that the service runs no tasks, as with `run_tasks = false`; see `Role.claim`."""
+        state: ApplicationState = self._context.machine().state
+        is_waiting = not state.runs_jobs and state.has_tasks() and bool(self._context.node)
+        is_waiting = is_waiting and self._lease()[1] < self._now_ms() and self._has_due()
+        if not (is_waiting and self._log and await self._log.reaches_log()):
+            self._attended_s = time.monotonic()
+        state.has_neglected_tasks = time.monotonic() > self._attended_s + _RECOVERY_S
 
     def _has_due(self) -> bool:
         state: ApplicationState = self._context.machine().state

@@ -103,7 +103,7 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
 
 
 def search_path_of(dsn: str) -> str:
-    """Return the `search_path` that the string itself sets, in one spelling; empty if none."""
+    """Return the first schema of the string's own `search_path`, in one spelling; empty if none."""
     pairs = _parsed(dsn)
     words = map(_unescaped, re.findall(r"(?:\\.|[^\\\s])+", pairs.get("options", "")))
     settings = [re.sub("^-[c-]", "", word).partition("=")[::2] for word in words]
@@ -113,7 +113,8 @@ def search_path_of(dsn: str) -> str:
         name if name.startswith('"') else name.lower()
         for name in re.findall(r'(?:"[^"]*")+|[^\s,]+', path)
     ]
-    return ",".join(re.sub(r'^"([a-z_$][a-z0-9_$]*)"$', r"\1", name) for name in names)
+    names = [re.sub(r'^"([a-z_$][a-z0-9_$]*)"$', r"\1", name) for name in names]
+    return next((name for name in names if name != "$user"), "".join(names[:1]))
 
 
 def start_connecting(parameters: Mapping[str, str]) -> PGconn:
