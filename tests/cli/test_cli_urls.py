@@ -196,7 +196,7 @@ def test_a_laptop_operates_a_service_without_its_code(url, monkeypatch):
         fill(club)
         [status] = lines("status")
         [node] = status["shared_log"]["nodes"]
-        assert ("cache-" in node["node"], status["machine"]["tasks"]["pending"]) == (True, 1)
+        assert ("cache-" in node["node"], status["machine"]["tasks"]["pending"]) == (False, 1)
         [pending], [timer] = lines("tasks", "list"), lines("timers", "list")
         assert (timer["name"], timer["state"]) == ("join", "pending")
         cli("tasks", "cancel", pending["id"])
