@@ -14,12 +14,14 @@ The conformance kit tests these clauses:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from dengine_sm.errors import StorageError
 
 MAX_OBJECT_BYTES = 16 << 20
 """The size of the largest object, so that a target never has to stream."""
+MAX_DELETED_NAMES = 1000
+"""The most names in one call of `delete_many`."""
 
 
 class ObjectExistsError(StorageError):
@@ -33,6 +35,7 @@ class ObjectMissingError(StorageError):
 class TargetUnavailableError(StorageError):
     """The target failed or did not answer; a retry may succeed.
 
+    The caller repeats the request with growing pauses until its deadline, so a target need not.
     A `create` or `delete` that raised this may still have taken effect.
     """
 
@@ -85,4 +88,25 @@ class BackupTarget(Protocol):
 
     def close(self) -> None:
         """Release connections, without waiting for the network; it may be called twice."""
+        ...
+
+
+@runtime_checkable
+class SupportsListFrom(Protocol):
+    """A target that can begin a listing at a name. Otherwise the caller filters `list`."""
+
+    def list_from(self, prefix: str, after: str) -> Sequence[str]:
+        """Return the names of `list(prefix)` that are greater than `after`, which may be unused."""
+        ...
+
+
+@runtime_checkable
+class SupportsBulkDelete(Protocol):
+    """A target that deletes several objects in one request. Otherwise each gets a `delete`."""
+
+    def delete_many(self, names: Sequence[str]) -> None:
+        """Delete those of 1 to `MAX_DELETED_NAMES` objects that exist, in any order.
+
+        After an error, any of them may be gone.
+        """
         ...

@@ -236,6 +236,11 @@ class Shipper:
         if cause := answer.result() if answer.done() else rounds.error or "the node has stopped":
             raise StorageError(f"the backup {rounds.note.target} is out of reach: {cause}")
 
+    @property
+    def is_displaced(self) -> bool:
+        """Whether another directory has the backup, so that no commit of this one reaches it."""
+        return self._rounds is not None and bool(self._rounds.refusal)
+
     def purgeable(self, index: int) -> int:
         """Return how far the log may be purged, of the entries up to an index."""
         rounds, log = self._rounds, self._node.log

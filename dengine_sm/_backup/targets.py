@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from contextvars import ContextVar
 from pathlib import Path
@@ -12,8 +12,14 @@ from urllib.parse import unquote, urlsplit
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._base import inputs
 from dengine_sm._base.location_text import directory_path, expanded
+from dengine_sm._base.signatures import offered
 from dengine_sm._loader.backup_target import check_strictly, load_target
-from dengine_sm.backup import BackupTarget
+from dengine_sm.backup import (
+    MAX_DELETED_NAMES,
+    BackupTarget,
+    SupportsBulkDelete,
+    SupportsListFrom,
+)
 from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import (
     BackupBackend,
@@ -70,3 +76,20 @@ def check_url(where: str) -> None:
     """
     with closing(open_target(where)) as target:
         check_strictly(plugin_name(where), target, where)
+
+
+def list_from(target: BackupTarget, prefix: str, after: str) -> Sequence[str]:
+    """Return the names with a prefix that are greater than `after`, from any target."""
+    if seeking := offered(target, SupportsListFrom):
+        return seeking.list_from(prefix, after)
+    return [name for name in target.list(prefix) if name > after]
+
+
+def delete_many(target: BackupTarget, names: Sequence[str]) -> None:
+    """Delete objects in any order, from any target."""
+    if bulk := offered(target, SupportsBulkDelete):
+        for at in range(0, len(names), MAX_DELETED_NAMES):
+            bulk.delete_many(names[at : at + MAX_DELETED_NAMES])
+    else:
+        for name in names:
+            target.delete(name)
