@@ -130,11 +130,12 @@ class SnapshotSection:
 
 
 def _limit(value: object, field: Any) -> Any:
-    """Return the number that a limit of the history stands for."""
+    """Return the number that a size or a duration stands for."""
     if not is_given(value):
         return value
     try:
-        return number_of(field.name, value) + field.default  # adding 0 refuses what is no number
+        # Adding 0 refuses what is no number.
+        return number_of(field.name, value) + 0 * field.default
     except (TypeError, ValueError) as exc:
         cause = exc if isinstance(value, str) else f"expected a number, {observed_text(value)}"
         raise ValueError(f"{field.name}: {cause}") from None
@@ -161,6 +162,11 @@ def _target(value: object) -> str:
     return os.fspath(value)
 
 
+def _interval(_section: Any, attribute: Any, value: float) -> None:
+    if not 0.01 <= value <= 3600:
+        raise ValueError(f"{attribute.name}: expected 10ms to 1h, observed {value:g} seconds")
+
+
 @attrs.frozen
 class BackupSection:
     """`[backup]`: the continuous backup of the log `embedded`."""
@@ -169,6 +175,8 @@ class BackupSection:
     """A directory, or a URL such as `s3://bucket/shop`. It is remembered until it is `off`."""
     max_pending_bytes: int = attrs.field(default=4 << 30, validator=ge(0))
     """In an outage, keep up to so much more of the log; beyond that, the backup gets a gap."""
+    interval_s: float = attrs.field(default=0.8, converter=_LIMIT["converter"], validator=_interval)
+    """The time between two shipments, such as `5s`; a lost disk loses about so much."""
 
     @property
     def is_off(self) -> bool:

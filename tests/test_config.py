@@ -11,6 +11,7 @@ import pytest
 from dengine_sm import ConfigError, NodeConfig, load_config
 from dengine_sm._base.structuring import structure
 from dengine_sm.config import (
+    BackupSection,
     LogSection,
     NodeSection,
     ServerSection,
@@ -243,3 +244,18 @@ def test_a_value_of_another_type_is_refused(table: dict[str, Any], problem: str)
         structure(Options, table, where="log.options")
 
     assert refusal.value.problems == (f"log.options{problem}",)
+
+
+def test_the_interval_of_a_backup_is_a_duration(tmp_path: Path) -> None:
+    in_file = load_config(write(tmp_path, '[backup]\ninterval_s = "1m30s"'), environ={})
+    in_variable = load_config(environ={"DENGINE_SM__BACKUP__INTERVAL_S": "500ms"})
+
+    assert (in_file.backup.interval_s, in_variable.backup.interval_s) == (90, 0.5)
+    assert BackupSection(interval_s="5s") == BackupSection(interval_s=5)
+
+
+@pytest.mark.parametrize("value", ["0", "-1", "2h", "nan", "inf", "true", "soon"])
+def test_a_wrong_interval_of_a_backup_is_refused(value: str) -> None:
+    (problem,) = problems_of(environ={"DENGINE_SM__BACKUP__INTERVAL_S": value})
+
+    assert problem.startswith("backup.interval_s: ")
