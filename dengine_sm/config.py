@@ -141,7 +141,8 @@ def _limit(value: object, field: Any) -> Any:
         raise ValueError(f"{field.name}: {cause}") from None
 
 
-_LIMIT: Any = {"converter": attrs.Converter(_limit, takes_field=True), "validator": ge(0)}
+_WITH_UNIT: Any = {"converter": attrs.Converter(_limit, takes_field=True)}
+_LIMIT: Any = {**_WITH_UNIT, "validator": ge(0)}
 
 
 @attrs.frozen
@@ -175,7 +176,7 @@ class BackupSection:
     """A directory, or a URL such as `s3://bucket/shop`. It is remembered until it is `off`."""
     max_pending_bytes: int = attrs.field(default=4 << 30, validator=ge(0))
     """In an outage, keep up to so much more of the log; beyond that, the backup gets a gap."""
-    interval_s: float = attrs.field(default=0.8, converter=_LIMIT["converter"], validator=_interval)
+    interval_s: float = attrs.field(default=0.8, validator=_interval, **_WITH_UNIT)
     """The time between two shipments, such as `5s`; a lost disk loses about so much."""
 
     @property
