@@ -19,6 +19,7 @@ from werkzeug.test import Client
 from werkzeug.wrappers import Request, Response
 
 SECRET = "dummy-secret-of-the-tests"
+_OF_AN_OBJECT = {"ETag": '"0"', "Last-Modified": "Tue, 01 Jan 2030 00:00:00 GMT"}
 
 
 class _Quiet(WSGIRequestHandler):
@@ -42,6 +43,12 @@ class S3Server:
         """So many writes take effect, and then get the status 503."""
         self.refusal = None
         """A status and a body, which every request gets."""
+        self.is_basic = False
+        """Checksums and bulk deletes get the status 501."""
+        self.barrier = None
+        """A `threading.Barrier` at which every request waits."""
+        self.headers = {}
+        """Those of the last request."""
         self.requests = []
         """The method and the path of each request, also during an outage."""
         self.bucket = f"bucket-{uuid.uuid4().hex[:12]}"  # moto's buckets are global in a process
@@ -81,18 +88,31 @@ class S3Server:
         query = urlencode({"endpoint": self.endpoint, **parameters}, safe=":/")
         return f"s3://{self.bucket}/{prefix}?{query}"
 
+    def fill(self, keys):
+        """Store empty objects, much faster than requests would."""
+        from moto.core import DEFAULT_ACCOUNT_ID
+        from moto.s3.models import s3_backends
+
+        for key in keys:
+            s3_backends[DEFAULT_ACCOUNT_ID]["aws"].put_object(self.bucket, key, b"")
+
     def _serve(self, environ, start_response):
         return self._answer(Request(environ))(environ, start_response)
 
     def _answer(self, request):
         self.requests.append((request.method, request.path))
         body, headers = request.get_data(), dict(request.headers)
+        self.headers = headers
+        if self.barrier:
+            self.barrier.wait()
+        if self.is_basic and (request.method == "POST" or "X-Amz-Checksum-Sha256" in headers):
+            return Response("<Error><Code>NotImplemented</Code></Error>", 501)
         if self.is_silent:
             self._stopped.wait()
         if self.is_down or self._stopped.is_set():
             return Response(status=503)
         if self.refusal:
-            return Response(self.refusal[1], self.refusal[0])
+            return Response(self.refusal[1], self.refusal[0], _OF_AN_OBJECT)
         if self.ignores_conditions:
             headers.pop("If-None-Match", None)
         with self._lock:

@@ -5,6 +5,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -66,7 +67,7 @@ def test_the_endpoint_of_the_url_wins_and_a_create_is_one_request(s3, target_of,
         assert s3.requests == [("PUT", f"/{s3.bucket}/my shop/ü/b")]
         assert target.list("") == ["a", "b"]
         assert target_of(f"s3://{other.bucket}").list("") == []
-        assert other.requests == [("GET", f"/{other.bucket}")]
+        assert other.requests[0] == ("GET", f"/{other.bucket}")
 
 
 @pytest.mark.slow
@@ -78,7 +79,7 @@ def test_failures_are_told_apart_and_show_no_secret(s3, target_of):
 
     for status, code in (refusals | {409: "ConditionalRequestConflict"}).items():
         s3.refusal = status, f"<Error><Code>{code}</Code><Token>{SECRET} echoed</Token></Error>"
-        for call in [*calls, lambda: target.delete("a")]:
+        for call in [*calls, lambda: target.delete("a"), lambda: target.delete_many(["a", "b"])]:
             with pytest.raises(TargetUnavailableError, match=f"{status}.*{code}") as caught:
                 call()
             assert "echoed" not in "".join(traceback.format_exception(caught.value))
@@ -87,6 +88,76 @@ def test_failures_are_told_apart_and_show_no_secret(s3, target_of):
     with pytest.raises(ObjectExistsError):
         target.create("b", b"mine")
     assert target.read("b") == b"mine"
+
+
+@pytest.mark.slow
+def test_the_page_of_a_proxy_is_not_taken_for_absence(s3, target_of):
+    target = target_of(s3.url())
+
+    for s3.refusal in [(404, "404 page not found"), (502, "<html>Bad Gateway</html>")]:
+        for call in (target.read, target.list, target.delete):
+            with pytest.raises(TargetUnavailableError, match=str(s3.refusal[0])):
+                call("a")
+    s3.refusal = 200, "<html><body>Back soon</body></html>"
+    with pytest.raises(TargetUnavailableError, match="not those of object storage"):
+        target.list("")
+
+
+@pytest.mark.slow
+def test_a_server_without_checksums_and_bulk_deletes_still_works(s3, target_of):
+    target, s3.is_basic = target_of(s3.url()), True
+
+    for name in "abc":
+        target.create(name, b"x")
+    target.delete_many(["a", "c", "d"])
+
+    assert target.list("") == ["b"]
+
+
+@pytest.mark.slow
+def test_client_variables_reach_obstore(s3, target_of, monkeypatch):
+    with S3Server() as endpoint:
+        monkeypatch.setenv("AWS_PROXY_URL", s3.endpoint)
+        monkeypatch.setenv("AWS_USER_AGENT", "shop/7")
+        s3.refusal = 503, ""
+        with pytest.raises(TargetUnavailableError, match="503"):
+            target_of(endpoint.url()).read("a")
+        assert endpoint.requests == []
+    assert s3.headers["User-Agent"] == "shop/7"
+
+    monkeypatch.setenv("AWS_CONNECT_TIMEOUT", "soon")
+    with pytest.raises(StorageError, match="soon") as caught:
+        target_of(s3.url()).read("a")
+    assert caught.type is StorageError
+
+
+@pytest.mark.slow
+def test_one_helper_makes_several_requests_at_a_time(s3, target_of):
+    target = target_of(s3.url())
+    for number in range(16):
+        target.create(str(number), bytes([number]) * 200_000)
+    target.close()
+    s3.barrier = threading.Barrier(16, timeout=30)
+
+    with ThreadPoolExecutor(16) as pool:
+        observed = [*pool.map(target.read, map(str, range(16)))]
+
+    assert observed == [bytes([number]) * 200_000 for number in range(16)]
+    assert len(target._helpers) == 1
+
+
+@pytest.mark.slow
+def test_a_listing_reads_only_the_pages_that_it_needs(s3, target_of):
+    target, names = target_of(s3.url()), [f"ranges/{number:05}" for number in range(3100)]
+    s3.fill(f"backup/{name}" for name in names)
+
+    assert target.list_from("ranges/", "ranges/03000") == names[3001:]
+    assert target.list("ranges/0150") == names[1500:1510]
+    assert len(s3.requests) == 2
+
+    target.delete_many(names[:1000])
+    assert s3.requests[2:] == [("POST", f"/{s3.bucket}")]
+    assert target.list("") == names[1000:]
 
 
 @pytest.mark.slow
@@ -117,7 +188,7 @@ def test_a_silent_server_times_out_and_does_not_hold_up_close(s3, target_of):
 def test_a_helper_outlasts_sigterm_and_is_replaced_after_sigkill(s3, target_of):
     target = target_of(s3.url())
     target.create("a", b"x")
-    process = target._idle[0].process
+    process = target._helpers[0].process
 
     process.terminate()
     assert target.read("a") == b"x"
@@ -133,10 +204,10 @@ import os, signal, sys, gevent
 from dengine_sm_s3 import ObjectStoreTarget
 target = ObjectStoreTarget(sys.argv[1])
 target.create("a", b"x")
-helper = target._idle[0].process
+helper = target._helpers[0].process
 helper.send_signal(signal.SIGSTOP)  # the read must still be under way at the fork
 reading = gevent.spawn(target.read, "a")
-while not target._busy:
+while len(target._helpers[0].idle) == 16:
     gevent.sleep(0.01)
 if not (child := os.fork()):
     reading.join()  # this copy must not take the parent's answer
@@ -145,7 +216,7 @@ if not (child := os.fork()):
 helper.send_signal(signal.SIGCONT)
 assert os.waitpid(child, 0)[1] == 0
 assert reading.get() + target.read("b") == b"xy" and "obstore" not in sys.modules
-print(target._idle[0].process.pid, flush=True)
+print(target._helpers[0].process.pid, flush=True)
 os.kill(os.getpid(), 9)
 """
 

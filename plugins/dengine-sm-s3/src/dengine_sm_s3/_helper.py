@@ -3,24 +3,36 @@
 obstore has one Tokio runtime in a process. A fork does not copy its threads, so every request of
 the child hangs, even on a new store. A new process is safe, and can be killed to end a request.
 
-The parent sends a request over the socket that is the standard input. The helper answers with any
-number of `more` messages, and then `done` or `error`. It starts without importing dengine_sm.
+The arguments are the descriptors of sockets, and a thread serves each. The parent sends a request
+over one. The thread answers with any number of `more` messages, and then `done` or `error`. The
+helper starts without importing dengine_sm.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import socket
 import struct
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import cache, partial
 from typing import Any
 
 _SIZES = struct.Struct("!II")
+_CLIENT_OPTIONS = (
+    *("allow_http", "allow_invalid_certificates", "default_content_type", "user_agent"),
+    *("connect_timeout", "read_timeout", "timeout", "randomize_addresses"),
+    *("http1_only", "http2_only", "pool_idle_timeout", "pool_max_idle_per_host"),
+    *("http2_keep_alive_interval", "http2_keep_alive_timeout", "http2_keep_alive_while_idle"),
+    *("proxy_url", "proxy_ca_certificate", "proxy_excludes"),
+)
+"""obstore ignores the variables of all these as soon as it is given one client option."""
+_OPENING = threading.Lock()
+_VARIABLE_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 
 
 def send(peer: socket.socket, words: list[Any], data: bytes = b"") -> None:
@@ -47,57 +59,89 @@ def _exactly(peer: socket.socket, size: int) -> bytes:
     return b"".join(parts)
 
 
-def _open(scheme: str, bucket: str, prefix: str) -> Any:
+def _open(scheme: str, bucket: str, prefix: str, is_plain: bool) -> Any:
+    """Return a store; a plain one sends no checksums and no bulk deletes."""
     from obstore.store import AzureStore, GCSStore, S3Store
 
     # The parent limits the time, and the node retries; these retries only hide a single hiccup.
     client: Any = {"connect_timeout": timedelta(seconds=3), "timeout": timedelta(hours=2)}
+    if scheme == "s3" and os.environ.get("AWS_ENDPOINT_URL", "").lower().startswith("http://"):
+        client["allow_http"] = True
+    for option in _CLIENT_OPTIONS:
+        if value := os.environ.get(_VARIABLE_PREFIXES[scheme] + option.upper()):
+            client[option] = value
     backoff = {"init_backoff": timedelta(seconds=0.05), "max_backoff": timedelta(seconds=0.2)}
     retry = {"max_retries": 1, "retry_timeout": timedelta(seconds=2), "backoff": backoff}
     options: Any = {"prefix": prefix or None, "client_options": client, "retry_config": retry}
     if scheme != "s3":
         return (GCSStore if scheme == "gs" else AzureStore)(bucket, **options)
-    if os.environ.get("AWS_ENDPOINT_URL", "").lower().startswith("http://"):
-        client["allow_http"] = True
     if bundle := os.environ.get("AWS_CA_BUNDLE"):
         with open(bundle, "rb") as file:
             client["root_certificate"] = file.read()
-    return S3Store(bucket, disable_bulk_delete=True, **options)
+    if is_plain:
+        options["disable_bulk_delete"] = True
+    elif "AWS_CHECKSUM_ALGORITHM" not in os.environ:
+        options["checksum_algorithm"] = "SHA256"
+    return S3Store(bucket, **options)
 
 
 def _perform(store: Any, action: str, name: str, data: bytes) -> Iterator[bytes]:
     if action == "create":
-        store.put(name, data, mode="create", use_multipart=False)
+        put = partial(store.put, name, data, mode="create", use_multipart=False)
+        try:
+            put()
+        except Exception as exc:
+            # MinIO drops a connection after it has refused a write, and obstore repeats no create.
+            if "error sending request" not in str(exc):
+                raise
+            put()
     elif action == "read":
         yield from map(bytes, store.get(name).stream(min_chunk_size=64 << 10))
     elif action == "list":
-        for page in store.list(name or None, chunk_size=1000):
-            yield "".join(f"{one['path']}\n" for one in page).encode()
+        # obstore lists whole folders only, so this stops at the first page that leaves the prefix.
+        folder, offset = name.rpartition("/")[0], data.decode()
+        for page in store.list(folder or None, offset=offset or None, chunk_size=1000):
+            names = [one["path"] for one in page]
+            yield "".join(f"{one}\n" for one in names if one.startswith(name)).encode()
+            if names and names[-1][: len(name)] > name and names == sorted(names):
+                return
     else:
-        store.delete(name)
+        store.delete(data.decode().split("\n") if data else name)
 
 
-def _serve(parent: socket.socket) -> None:
-    (parent_id, sys.path[:], *place), _ = receive(parent)
-    store = None
-    # A fork that skips Python's hooks keeps the socket open, so its end alone would not be enough.
-    while os.getppid() == parent_id:
-        if select.select([parent], [], [], 1)[0]:
-            (action, name), data = receive(parent)
+def _serve(parent: socket.socket, store_of: Callable[[bool], Any], ended: threading.Event) -> None:
+    try:
+        parent.setblocking(True)
+        while True:
+            (action, name, is_plain), data = receive(parent)
+            store = None
             try:
-                store = store or _open(*place)
+                with _OPENING:
+                    store = store_of(is_plain)
                 for part in _perform(store, action, name, data):
                     send(parent, ["more"], part)
             except BaseException as exc:  # a panic in Rust is no `Exception`
-                kind = type(exc).__name__ if store else "setup"
-                send(parent, ["error", kind, str(exc)])
+                send(parent, ["error", type(exc).__name__ if store else "setup", str(exc)])
             else:
                 send(parent, ["done"])
+    finally:
+        ended.set()
+
+
+def _main() -> None:
+    # A service manager signals all processes at once, and the parent still has entries to ship.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    sockets = [socket.socket(fileno=int(one)) for one in sys.argv[1:]]
+    sockets[0].setblocking(True)
+    (parent_id, sys.path[:], *place), _ = receive(sockets[0])
+    store_of, ended = cache(partial(_open, *place)), threading.Event()
+    for one in sockets:
+        threading.Thread(target=_serve, args=(one, store_of, ended), daemon=True).start()
+    # A fork that skips Python's hooks keeps the sockets open, so their end would not be enough.
+    while os.getppid() == parent_id and not ended.wait(1):
+        pass
+    os._exit(0)  # threads may be inside obstore
 
 
 if __name__ == "__main__":
-    # A service manager signals all processes at once, and the parent still has entries to ship.
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    connection = socket.socket(fileno=0)
-    connection.setblocking(True)
-    _serve(connection)
+    _main()

@@ -7,8 +7,10 @@ import re
 import socket
 import subprocess
 import sys
+import threading
 import weakref
-from contextlib import suppress
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from functools import cache
 
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
@@ -16,40 +18,57 @@ from dengine_sm.errors import StorageError
 from dengine_sm_s3 import _helper
 from dengine_sm_s3._url import Settings, settings_of
 
-Words = list[str]
+Words = list[str | bool]
 
-_PROBE = ".conditional-writes"
+_PROBE, _ABSENT = ".conditional-writes", ".absent"
+_REQUESTS_AT_ONCE = 16
+_NO_BUCKET = "NoSuchBucket|ContainerNotFound"
 _SLOWEST_BYTES_PER_S = 128 << 10
 _SECRET_VARIABLE = re.compile("(?i)(AWS|AZURE|GOOGLE)_.*(KEY|SECRET|TOKEN|ACCOUNT$)")
+_UNKNOWN_REQUEST = re.compile(r"the server answered (400|405|501)(?!.*\((\w*Digest|\w*Mismatch)\))")
+"""How a server refuses a checksum or a bulk delete that it does not have; no damage in transit."""
 
 
 class _Helper:
-    """A helper process, which serves one request at a time."""
+    """A helper process, and its sockets; each carries one request at a time."""
 
     def __init__(self, settings: Settings) -> None:
         self.owner = os.getpid()
-        self.socket, theirs = socket.socketpair()
-        with theirs:
-            try:
-                self.process = subprocess.Popen(  # noqa: S603 - this package's own program
-                    [_python(), "-P", _helper.__file__],
-                    stdin=theirs.fileno(),
-                    stdout=subprocess.DEVNULL,
-                    stderr=subprocess.DEVNULL,
-                    env=settings.environment,
-                    start_new_session=True,  # Ctrl-C must not end it before the last upload
-                )
-            except BaseException:
-                self.socket.close()
-                raise
-        self.release = weakref.finalize(self, _release, self.owner, self.process, self.socket)
+        self.idle: list[socket.socket] = []
+        with ExitStack() as theirs, ExitStack() as ours:
+            descriptors = []
+            for _ in range(_REQUESTS_AT_ONCE):
+                one, other = socket.socketpair()
+                self.idle.append(ours.enter_context(one))
+                descriptors.append(theirs.enter_context(other).fileno())
+            self.process = subprocess.Popen(  # noqa: S603 - this package's own program
+                [_python(), "-P", _helper.__file__, *map(str, descriptors)],
+                pass_fds=descriptors,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                env=settings.environment,
+                start_new_session=True,  # Ctrl-C must not end it before the last upload
+            )
+            ours.pop_all()
+        # The sockets close once no request holds the helper: another thread may be reading one.
+        self.release = weakref.finalize(self, _release, self.owner, self.process, [*self.idle])
         self.release.atexit = False  # a node that closes at exit still uploads
         _all_helpers().add(self)
         place = [settings.scheme, settings.bucket, settings.prefix]
-        _helper.send(self.socket, [self.owner, [*map(str, sys.path)], *place])
+        _helper.send(self.idle[0], [self.owner, [*map(str, sys.path)], *place])
 
     def is_usable(self) -> bool:
         return self.owner == os.getpid() and self.process.poll() is None
+
+    def kill(self) -> None:
+        """End the process, and so all of its requests."""
+        if self.owner == os.getpid():
+            self.process.kill()
+            self.process.wait()
+            with suppress(IndexError):
+                while True:
+                    self.idle.pop().close()
 
 
 @cache
@@ -67,13 +86,14 @@ def _python() -> str:
     return os.path.join(sys.exec_prefix, "bin", f"python3.{sys.version_info.minor}")
 
 
-def _release(owner: int, process: subprocess.Popen[bytes], peer: socket.socket) -> None:
+def _release(owner: int, process: subprocess.Popen[bytes], peers: list[socket.socket]) -> None:
     if owner == os.getpid():
         process.kill()
         process.wait()
     else:  # the helper goes on serving the parent of this fork
         process.returncode = 0
-    peer.close()
+    for peer in peers:
+        peer.close()
 
 
 class ObjectStoreTarget:
@@ -82,41 +102,68 @@ class ObjectStoreTarget:
     def __init__(self, url: str) -> None:
         self._settings = settings_of(url)
         self.name = url  # `settings_of` refuses a URL with a secret
-        self._has_conditional_writes = False
-        # These need no lock, which a fork might copy while it is held: each operation is atomic.
-        self._idle: list[_Helper] = []
-        self._busy: set[_Helper] = set()
+        self._has_conditional_writes = self._has_listed = False
+        self._has_checksums = True
+        self._helpers: list[_Helper] = []
+        self._locks: dict[int, threading.Lock] = {}
+        """One for each process id, because a fork might copy a lock while it is held."""
 
     def create(self, name: str, data: bytes) -> None:
         if not self._has_conditional_writes:
             self._require_conditional_writes()
-        self._request("create", name, data)
+        self._create(name, data)
 
     def read(self, name: str) -> bytes:
         return self._request("read", name)
 
-    def list(self, prefix: str) -> list[str]:
-        # obstore lists whole folders only.
-        names = self._request("list", prefix.rpartition("/")[0]).decode().split("\n")[:-1]
-        return sorted(one for one in names if one.startswith(prefix) and "/." not in f"/{one}")
+    def list(self, prefix: str) -> Sequence[str]:
+        return self.list_from(prefix, "")
+
+    def list_from(self, prefix: str, after: str) -> Sequence[str]:
+        listed = self._request("list", prefix, _offset(prefix, after).encode()).decode()
+        if not (listed or self._has_listed):
+            self._require_storage()
+        self._has_listed = True
+        return sorted(one for one in listed.split("\n") if one > after and "/." not in f"/{one}")
 
     def delete(self, name: str) -> None:
         with suppress(ObjectMissingError):
-            self._request("delete", name)
+            self._request("delete", name, is_plain=True)
+
+    def delete_many(self, names: Sequence[str]) -> None:
+        if names:
+            try:
+                self._request("delete", names[0], "\n".join(names).encode())
+                return
+            except ObjectMissingError:  # other stores than S3 stop at the first that is missing
+                pass
+            except StorageError as exc:
+                if not _UNKNOWN_REQUEST.search(str(exc)):
+                    raise
+        for name in names:
+            self.delete(name)
 
     def close(self) -> None:
         """End the helpers; a request that is under way raises `TargetUnavailableError`."""
-        for helper in self._busy.copy():
-            if helper.is_usable():
-                helper.process.kill()  # the thread that waits for it releases it
         with suppress(IndexError):
             while True:
-                self._idle.pop().release()
+                self._helpers.pop().kill()
+
+    def _create(self, name: str, data: bytes = b"") -> None:
+        """Object Lock requires a checksum, and some servers refuse one; keep to what has worked."""
+        has_checksums = self._has_checksums
+        try:
+            self._request("create", name, data, is_plain=not has_checksums)
+        except StorageError as exc:
+            if not _UNKNOWN_REQUEST.search(str(exc)):
+                raise
+            self._request("create", name, data, is_plain=has_checksums)
+            self._has_checksums = not has_checksums
 
     def _require_conditional_writes(self) -> None:
         try:
-            self._request("create", _PROBE)
-            self._request("create", _PROBE)
+            self._create(_PROBE)
+            self._create(_PROBE)
         except ObjectExistsError:
             self._has_conditional_writes = True
         else:
@@ -125,44 +172,59 @@ class ObjectStoreTarget:
                 "writer could overwrite the backup; use a server that supports them"
             )
 
-    def _request(self, action: str, name: str, data: bytes = b"") -> bytes:
+    def _require_storage(self) -> None:
+        """Refuse a server that answers every request with a page: that parses as an empty list."""
+        try:
+            self._request("read", _ABSENT)
+        except StorageError:
+            return
+        raise TargetUnavailableError(
+            f"{self.name}: cannot list: the server's answers are not those of object storage"
+        )
+
+    def _request(
+        self, action: str, name: str, data: bytes = b"", *, is_plain: bool = False
+    ) -> bytes:
         failed = f"{self.name}: cannot {action} {name}".rstrip()
         timeout_s = self._settings.timeout_s + len(data) / _SLOWEST_BYTES_PER_S
+        if action == "delete" and data:  # servers take seconds for a thousand names
+            timeout_s *= 3
         try:
-            (outcome, *error), answer = self._exchange([action, name], data, timeout_s)
+            (outcome, *error), answer = self._exchange([action, name, is_plain], data, timeout_s)
         except TimeoutError:
             raise TargetUnavailableError(f"{failed}: no answer in {timeout_s:.3g} s") from None
         except OSError as exc:
             raise TargetUnavailableError(f"{failed}: the helper process failed: {exc}") from None
         if outcome == "error":
-            kind, text = error
-            raise _error_class(action, kind, text)(f"{failed}: {self._reason(text)}")
+            kind, text = map(str, error)
+            error_class = _error_class(self._settings.scheme, action, kind, text)
+            raise error_class(f"{failed}: {self._reason(text)}")
         return answer
 
     def _exchange(self, words: Words, data: bytes, timeout_s: float) -> tuple[Words, bytes]:
-        helper = self._take_helper()
-        self._busy.add(helper)
+        helper, peer = self._take_socket()
         try:
-            helper.socket.settimeout(timeout_s)
-            _helper.send(helper.socket, words, data)
+            peer.settimeout(timeout_s)
+            _helper.send(peer, words, data)
             parts = []
-            while (message := _helper.receive(helper.socket))[0] == ["more"]:
+            while (message := _helper.receive(peer))[0] == ["more"]:
                 parts.append(message[1])
         except BaseException:
-            helper.release()  # its late answer must not reach the next request
+            helper.kill()  # nothing else ends the request; the callers of the others retry
+            peer.close()
             raise
-        else:
-            self._idle.append(helper)
-        finally:
-            self._busy.discard(helper)
+        helper.idle.append(peer)
         return message[0], b"".join(parts)
 
-    def _take_helper(self) -> _Helper:
-        with suppress(IndexError):
-            while not (helper := self._idle.pop()).is_usable():
-                helper.release()
-            return helper
-        return _Helper(self._settings)
+    def _take_socket(self) -> tuple[_Helper, socket.socket]:
+        with self._locks.setdefault(os.getpid(), threading.Lock()):
+            self._helpers = [one for one in self._helpers if one.is_usable()]
+            for helper in self._helpers.copy():
+                with suppress(IndexError):
+                    return helper, helper.idle.pop()
+            peer = (helper := _Helper(self._settings)).idle.pop()
+            self._helpers.append(helper)
+            return helper, peer
 
     def _reason(self, text: str) -> str:
         """Shorten obstore's message. The body of an answer may repeat the request's credentials."""
@@ -179,11 +241,22 @@ class ObjectStoreTarget:
         return reason
 
 
-def _error_class(action: str, kind: str, text: str) -> type[StorageError]:
+def _offset(prefix: str, after: str) -> str:
+    """Return a name that obstore accepts, shortly before the first one that is wanted."""
+    before = prefix[:-1]
+    if re.fullmatch("[1-9b-z]", prefix[-1:]):
+        before += chr(ord(prefix[-1]) - 1) + "zz"
+    found = re.match(r"([\w-][\w.-]*/?)*", max(before, after), re.ASCII)
+    offset = found[0].rstrip("/") if found else ""
+    return offset if offset > prefix.rpartition("/")[0] else ""
+
+
+def _error_class(scheme: str, action: str, kind: str, text: str) -> type[StorageError]:
     if kind == "AlreadyExistsError" and "ConditionalRequestConflict" not in text:
         return ObjectExistsError  # after that conflict, neither writer may have succeeded
-    is_gone = re.search("NoSuchBucket|ContainerNotFound", text)
-    if kind == "FileNotFoundError" and action in ("read", "delete") and not is_gone:
+    # A proxy whose server is down may answer 404 too, so only the store's own word counts.
+    is_missing = "NoSuchKey" in text if scheme == "s3" else not re.search(_NO_BUCKET, text)
+    if kind == "FileNotFoundError" and action in ("read", "delete") and is_missing:
         return ObjectMissingError
     if kind in ("setup", "NotImplementedError") or "status code: 501" in text:
         return StorageError
