@@ -218,6 +218,7 @@ def _verify_branch(
                 report(sum(map(len, block.payloads)))
         except (*DAMAGE, StorageFormatError) as exc:
             found.problems.append(str(exc))
+    found.problems += backup.catalog.damaged.values()
     found.notes = [
         f"the object {name} is missing beside its parts. The writer may be uploading or deleting "
         "that snapshot; a restore does not need it"

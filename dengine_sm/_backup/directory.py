@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from dengine_sm._base.greenlets import beside_the_hub
 from dengine_sm._base.platform import lock, sync
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
 from dengine_sm.errors import StorageError
@@ -31,6 +32,7 @@ class DirectoryTarget:
         self._incoming = self._root / ".incoming"
         self._has_existed = False
 
+    @beside_the_hub
     def create(self, name: str, data: bytes) -> None:
         path = self._path(name)
         with self._reaching(f"create {name}"):
@@ -57,17 +59,20 @@ class DirectoryTarget:
             raise
         sync_path(path.parent)
 
+    @beside_the_hub
     def read(self, name: str) -> bytes:
         path = self._path(name)
         with self._reaching(f"read {name}"), suppress(FileNotFoundError):
             return path.read_bytes()
         raise ObjectMissingError(f"{path}: missing", path=path)
 
+    @beside_the_hub
     def list(self, prefix: str) -> list[str]:
         folder = prefix[: prefix.rfind("/") + 1]
         with self._reaching("list"):
             return sorted(_names(self._path(folder[:-1]) if folder else self._root, folder, prefix))
 
+    @beside_the_hub
     def delete(self, name: str) -> None:
         path = self._path(name)
         with self._reaching(f"delete {name}"):

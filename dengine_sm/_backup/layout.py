@@ -1,13 +1,16 @@
-"""The names and encodings of the format `backup/1`, for its writer and its readers.
+"""The names and encodings of the format `backup/2`, for its writer and its readers.
 
-    branches/BRANCH                 a `Branch`
-    log/BRANCH/FIRST                a range of the log, named by its first index
-    ends/BRANCH/INDEX               empty; shows readers that ranges up to the index have existed
-    snapshots/BRANCH/INDEX          a `Manifest`, written after its parts
+    branches/BRANCH                 a `Branch`; each mark and each manifest repeats it
+    log/BRANCH/FIRST                a range of the log as it was shipped, named by its first index
+    log/BRANCH/FIRST-LAST           a range that was merged from others, and replaces them
+    ends/BRANCH/INDEX               a `Mark`; shows that ranges up to the index have existed
+    snapshots/BRANCH/INDEX[-COPY]   a `Manifest`, written after its parts
     parts/BRANCH/INDEX-UPLOAD/N     a piece of a snapshot's tar archive, or of a large range
 
-Each object is the line `backup/1`, a SHA-256 of its name and content, and the content. Objects are
+Each object is the line `backup/2`, a SHA-256 of its name and content, and the content. Objects are
 created conditionally and never changed, so a second writer of a branch collides at the next range.
+A branch may begin with objects of `backup/1`, which has no merged ranges, no copies of a snapshot,
+empty marks, and no repeated `Branch`.
 
 A branch is the log of one data directory after `Branch.start`, without gaps. It can be restored
 from each of its snapshots, and from the empty state if it starts at index 0. The newest branch that
@@ -19,28 +22,29 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
-from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.codec import decode, decode_prefix, encode
 from dengine_sm.backup import BackupTarget, ObjectExistsError, ObjectMissingError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, StorageFormatError
 from dengine_sm.log._envelopes import envelopes_in, with_envelopes
 
-FORMAT = "backup/1"
+FORMAT = "backup/2"
 PART_BYTES = 4 << 20
 _INLINE_BYTES = 12 << 20
 """A larger range is stored in parts, because a target takes at most 16 MiB."""
+_BLOCK_ENTRIES = 1000
 _HEAD = f"{FORMAT}\n".encode()
-_NAME = re.compile(
-    r"(branches|log|ends|snapshots|parts)/([0-9]{8})(?:/([0-9]{20})(-[0-9a-f]{16}/[0-9]{8})?)?"
-)
+_READABLE = (_HEAD, b"backup/1\n")
+_NAME = re.compile(r"([a-z]+)/([0-9]{8})(?:/([0-9]{20})(?:-([0-9a-f]+)(/[0-9]{8})?)?)?")
 
 
 @attrs.frozen
@@ -92,6 +96,24 @@ class Manifest:
     """Together they are the tar archive of `snapshots.send_files`."""
     log_bytes: int = 0
     """About the size of the log between the previous snapshot and this one."""
+    branch: Branch | None = None
+
+
+@attrs.frozen
+class Mark:
+    """What a writer notes about once a minute. The next mark replaces it."""
+
+    branch: Branch | None = None
+    settled: int = 0
+    """The ranges up to this index are not merged again."""
+
+
+class Range(NamedTuple):
+    """What the name of a range tells."""
+
+    first: int
+    last: int = 0
+    """0 unless it was merged."""
 
 
 @attrs.define
@@ -100,11 +122,37 @@ class Listing:
 
     has_record: bool = False
     ranges: list[int] = attrs.field(factory=list)
-    """The first index of each range."""
+    """The first index of each range that was not merged."""
+    merged: list[Range] = attrs.field(factory=list)
     ends: list[int] = attrs.field(factory=list)
-    snapshots: list[int] = attrs.field(factory=list)
+    copies: dict[int, list[int]] = attrs.field(factory=dict)
+    """The numbers of the manifests at each index."""
     parts: list[tuple[int, str]] = attrs.field(factory=list)
     """The index of its snapshot or range, and the name of each part."""
+
+    @property
+    def snapshots(self) -> list[int]:
+        """The index of each snapshot."""
+        return [*self.copies]
+
+    @property
+    def reach(self) -> int:
+        """The highest index that the name of a range or a snapshot shows; 0 if there is none."""
+        return max([0, *self.ranges[-1:], *(one.last for one in self.merged), *self.copies])
+
+    def holding(self, index: int) -> list[Range]:
+        """Return the ranges that may have an entry, those that reach farthest first."""
+        merged = [one for one in self.merged if one.first <= index <= one.last]
+        at = bisect_right(self.ranges, index)
+        shipped = [Range(first) for first in self.ranges[max(0, at - 1) : at]]
+        return sorted(merged, key=lambda one: -one.last) + shipped
+
+    def after(self, one: Range) -> Range | None:
+        """Return the range that probably continues another."""
+        at = bisect_right(self.ranges, one.last or one.first)
+        firsts = [other.first for other in self.merged if other.first > (one.last or one.first)]
+        firsts = firsts[:1] + self.ranges[at : at + 1]
+        return self.holding(min(firsts))[0] if firsts else None
 
 
 def branch_name(branch: int) -> str:
@@ -112,9 +160,9 @@ def branch_name(branch: int) -> str:
     return f"branches/{branch:08}"
 
 
-def range_name(branch: int, first_index: int) -> str:
-    """Return the name of a range."""
-    return f"log/{branch:08}/{first_index:020}"
+def range_name(branch: int, first_index: int, last_index: int = 0) -> str:
+    """Return the name of a range; only that of a merged one has its last index."""
+    return f"log/{branch:08}/{first_index:020}" + f"-{last_index:020}" * bool(last_index)
 
 
 def end_name(branch: int, last_index: int) -> str:
@@ -122,9 +170,9 @@ def end_name(branch: int, last_index: int) -> str:
     return f"ends/{branch:08}/{last_index:020}"
 
 
-def manifest_name(branch: int, index: int) -> str:
-    """Return the name of a snapshot's manifest."""
-    return f"snapshots/{branch:08}/{index:020}"
+def manifest_name(branch: int, index: int, copy: int = 0) -> str:
+    """Return the name of a manifest; `copy` counts the earlier uploads of the same snapshot."""
+    return f"snapshots/{branch:08}/{index:020}" + f"-{copy:08}" * bool(copy)
 
 
 def new_parts_prefix(branch: int, index: int) -> str:
@@ -139,18 +187,25 @@ def part_name(prefix: str, number: int) -> str:
 
 def list_branches(target: BackupTarget, prefix: str = "") -> dict[int, Listing]:
     """Return the objects under a prefix by branch, oldest first; other names are left out."""
+    return by_branch(target.list(prefix))
+
+
+def by_branch(names: Iterable[str]) -> dict[int, Listing]:
+    """Do what `list_branches` does, with sorted names."""
     found: dict[int, Listing] = defaultdict(Listing)
-    for name in target.list(prefix):
+    for name in names:
         match (parsed := _NAME.fullmatch(name)) and parsed.groups():
-            case ("branches", branch, None, None):
+            case ("branches", branch, None, None, None):
                 found[int(branch)].has_record = True
-            case ("log", branch, str(index), None):
+            case ("log", branch, str(index), None, None):
                 found[int(branch)].ranges.append(int(index))
-            case ("ends", branch, str(index), None):
+            case ("log", branch, str(index), str(last), None) if last.isdecimal():
+                found[int(branch)].merged.append(Range(int(index), int(last)))
+            case ("ends", branch, str(index), None, None):
                 found[int(branch)].ends.append(int(index))
-            case ("snapshots", branch, str(index), None):
-                found[int(branch)].snapshots.append(int(index))
-            case ("parts", branch, str(index), str()):
+            case ("snapshots", branch, str(index), copy, None) if (copy or "0").isdecimal():
+                found[int(branch)].copies.setdefault(int(index), []).append(int(copy or 0))
+            case ("parts", branch, str(index), str(), str()):
                 found[int(branch)].parts.append((int(index), name))
     return dict(sorted(found.items()))
 
@@ -192,9 +247,9 @@ def read_object(target: BackupTarget, name: str) -> bytes:
         raise ObjectMissingError(f"{target.name}: the object {name} is missing") from exc
     head, content = data[: len(_HEAD) + 32], data[len(_HEAD) + 32 :]
     is_sound = head[len(_HEAD) :] == _checksum(name, content)
-    if is_sound and head.startswith(_HEAD):
+    if is_sound and head.startswith(_READABLE):
         return content
-    if (other := re.match(rb"backup/[0-9]+(?=\n)", head)) and not head.startswith(_HEAD):
+    if (other := re.match(rb"backup/[0-9]+(?=\n)", head)) and not head.startswith(_READABLE):
         raise StorageFormatError(
             f"{target.name}: the object {name} has the format {other[0].decode()}, expected "
             f"{FORMAT}; use the release that wrote it; nothing was changed"
@@ -222,36 +277,55 @@ class PartStream:
 
 def write_branch(target: BackupTarget, branch: Branch) -> None:
     """Create the record of a branch."""
-    fields = {**attrs.asdict(branch, recurse=False), "start": _pair(branch.start)}
-    write_object(target, branch_name(branch.number), encode(fields))
+    write_object(target, branch_name(branch.number), encode(_fields(branch)))
 
 
 def read_branch(target: BackupTarget, number: int) -> Branch:
     """Return the record of a branch."""
-    fields = decode(read_object(target, branch_name(number)))
-    return Branch(**{**fields, "start": LogId(*fields["start"])})
+    return _branch(decode(read_object(target, branch_name(number))))
 
 
-def write_manifest(target: BackupTarget, branch: int, manifest: Manifest) -> None:
+def write_mark(target: BackupTarget, branch: Branch, index: int, settled: int) -> None:
+    """Create a mark."""
+    write_object(target, end_name(branch.number, index), encode(_fields(Mark(branch, settled))))
+
+
+def read_mark(target: BackupTarget, branch: int, index: int) -> Mark:
+    """Return a mark."""
+    if not (content := read_object(target, end_name(branch, index))):
+        return Mark()
+    fields = decode(content)
+    return Mark(_branch(fields["branch"]), fields["settled"])
+
+
+def write_manifest(target: BackupTarget, branch: int, manifest: Manifest, copy: int = 0) -> None:
     """Create the manifest of a snapshot."""
-    fields = {**attrs.asdict(manifest), "last": _pair(manifest.last)}
-    write_object(target, manifest_name(branch, manifest.last.index), encode(fields))
+    name = manifest_name(branch, manifest.last.index, copy)
+    write_object(target, name, encode(_fields(manifest)))
 
 
-def read_manifest(target: BackupTarget, branch: int, index: int) -> Manifest:
+def read_manifest(target: BackupTarget, branch: int, index: int, copy: int = 0) -> Manifest:
     """Return the manifest of a snapshot."""
-    fields = decode(read_object(target, manifest_name(branch, index)))
+    fields = decode(read_object(target, manifest_name(branch, index, copy)))
+    fields["branch"] = _branch(fields["branch"]) if fields.get("branch") else None
     return Manifest(**{**fields, "last": LogId(*fields["last"]), "parts": Parts(**fields["parts"])})
 
 
-def _pair(log_id: LogId) -> list[int]:
-    return [log_id.term, log_id.index]
+def _branch(fields: dict[str, Any]) -> Branch:
+    return Branch(**{**fields, "start": LogId(*fields["start"])})
 
 
-def write_range(target: BackupTarget, branch: int, blocks: list[EntryBlock]) -> None:
-    """Create a range of consecutive blocks; times are run-length encoded."""
-    first_index = blocks[0].first_index
-    content = encode(
+def _fields(value: Any) -> Any:
+    if isinstance(value, LogId):
+        return [value.term, value.index]
+    if not attrs.has(type(value)):
+        return value
+    return {name: _fields(one) for name, one in attrs.asdict(value, recurse=False).items()}
+
+
+def encode_range(blocks: Iterable[EntryBlock]) -> bytes:
+    """Return the content of a range of consecutive blocks; times are run-length encoded."""
+    return encode(
         [
             (
                 block.term,
@@ -262,31 +336,67 @@ def write_range(target: BackupTarget, branch: int, blocks: list[EntryBlock]) -> 
             for block in blocks
         ]
     )
+
+
+def join_ranges(contents: Iterable[bytes]) -> bytes:
+    """Return the content of a range with the entries of several consecutive ones."""
+    return encode([row for content in contents for row in decode_prefix(content)])
+
+
+def write_range(
+    target: BackupTarget, branch: int, blocks: list[EntryBlock]
+) -> tuple[bytes, list[str]]:
+    """Create a range; return what `read_content` would."""
+    first_index, content, names = blocks[0].first_index, encode_range(blocks), []
+    stored = content
     if len(content) > _INLINE_BYTES:
         starts = range(0, len(content), PART_BYTES)
         parts = Parts(new_parts_prefix(branch, first_index), len(starts))
-        for name, at in zip(parts.names(), starts, strict=True):
+        for name, at in zip(names := parts.names(), starts, strict=True):
             write_object(target, name, content[at : at + PART_BYTES])
-        content = encode(attrs.asdict(parts))
-    write_object(target, range_name(branch, first_index), content)
+        stored = encode(attrs.asdict(parts))
+    write_object(target, range_name(branch, first_index), stored)
+    return content, names
 
 
 def parts_of_range(target: BackupTarget, branch: int, first_index: int) -> list[str]:
     """Return the names of the parts of a range; none unless it is a large one."""
-    content = decode(read_object(target, range_name(branch, first_index)))
-    return Parts(**content).names() if isinstance(content, dict) else []
+    return _parts_in(read_object(target, range_name(branch, first_index)))
 
 
-def read_range(target: BackupTarget, branch: int, first_index: int) -> list[EntryBlock]:
-    """Return the entries of a range; the next range begins after the last of them."""
-    content: Any = decode(read_object(target, range_name(branch, first_index)))
-    if isinstance(content, dict):
-        content = decode(b"".join(read_parts(target, Parts(**content))))
-    blocks = []
-    for term, runs, commands, envelopes in content:
+def _parts_in(stored: bytes) -> list[str]:
+    is_map = stored[0] >> 5 == 5  # the major type of CBOR
+    return Parts(**decode(stored)).names() if is_map else []
+
+
+def read_content(target: BackupTarget, name: str) -> tuple[bytes, list[str]]:
+    """Return the content of a range, and the names of its parts if it is a large one."""
+    if names := _parts_in(content := read_object(target, name)):
+        content = b"".join(read_object(target, one) for one in names)
+    return content, names
+
+
+def count_entries(content: bytes) -> int:
+    """Count the entries in the content of a range."""
+    return sum(len(commands) for _, _, commands, _ in decode_prefix(content))
+
+
+def decode_range(content: bytes, first_index: int) -> list[EntryBlock]:
+    """Return the entries of a range, with small blocks joined."""
+    blocks: list[EntryBlock] = []
+    for term, runs, commands, envelopes in decode_prefix(content):
         times: list[tuple[int, int]] = []
         for time_ms, elapsed_ms, count in runs:
             times += [(time_ms, elapsed_ms)] * count
-        blocks.append(EntryBlock(first_index, term, times, with_envelopes(commands, envelopes)))
+        block = EntryBlock(first_index, term, times, with_envelopes(commands, envelopes))
         first_index += len(commands)
+        if blocks and blocks[-1].term == term and len(blocks[-1]) + len(block) <= _BLOCK_ENTRIES:
+            blocks[-1].extend(block)
+        else:
+            blocks.append(block)
     return blocks
+
+
+def read_range(target: BackupTarget, branch: int, first: int, last: int = 0) -> list[EntryBlock]:
+    """Return the entries of a range; the next range begins after the last of them."""
+    return decode_range(read_content(target, range_name(branch, first, last))[0], first)

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from bisect import bisect_left, bisect_right
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
+import time
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-import attrs
-
 from dengine_sm._backup import layout
+from dengine_sm._backup.catalog import LOST, Catalog, Span
+from dengine_sm._backup.downloads import Downloads
+from dengine_sm._backup.protocols import RealClock
+from dengine_sm._backup.retries import BRIEF_S, READ_S, Patient
 from dengine_sm._backup.targets import open_target
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._format_names import check_known
@@ -35,10 +36,8 @@ T = TypeVar("T")
 DAMAGE = (ObjectMissingError, CorruptionError, SnapshotCorruptionError)
 """The errors that name a missing or damaged object."""
 _RETRIES = 4
-_READ_AHEAD = 8
-_MANY_RANGES = 64
-_SMALL_BYTES = 64 << 10
-"""A quiet service ships many ranges below this size, so round trips limit the rate of reading."""
+
+logger = logging.getLogger("dengine_sm.backup")
 
 
 class ExpiredError(StorageError):
@@ -62,24 +61,6 @@ def despite_expiry(read: Callable[[], T]) -> T:
     return read()
 
 
-@attrs.frozen
-class _Span:
-    """The part of a branch that belongs to the history of the branch that is read."""
-
-    branch: layout.Branch
-    ranges: Sequence[int]
-    snapshots: Sequence[int]
-    ends: Sequence[int]
-    fork: int | None
-    """The last index that counts; None in the branch that is read."""
-
-    @property
-    def least_end(self) -> int:
-        """An index that the ranges have to reach."""
-        known = self.branch.start.index, *self.ranges[-1:], *self.snapshots[-1:], *self.ends
-        return max(known) if self.fork is None else self.fork
-
-
 class InContinuousBackup:
     """A `Source` that shows a branch and its ancestors, as they were when it was created.
 
@@ -93,13 +74,18 @@ class InContinuousBackup:
     """
 
     def __init__(self, target: BackupTarget, scratch: Path, number: int | None = None) -> None:
-        self._target, self._fetched, self.name = target, scratch / "fetched", target.name
+        self._target = Patient(target, RealClock(), lambda: BRIEF_S, time.sleep)
+        self._fetched, self.name = scratch / "fetched", target.name
         self.report: Callable[[int], object] = lambda _: None
         """Is called with the size of each part that `snapshot` downloads."""
-        self._listings = layout.list_branches(target)
+        names = self._target.list("")
+        self._target = Patient(target, RealClock(), lambda: READ_S, time.sleep)
+        self._downloads = Downloads(self._target, scratch)
+        self._listings = layout.by_branch(names)
+        self.catalog = Catalog(self._target, self._listings)
         self.numbers = [*self._listings]
         if not self.numbers:
-            raise ConfigError(f"{no_backup(self.name, target.list(''))}; check the path or the URL")
+            raise ConfigError(f"{no_backup(self.name, names)}; check the path or the URL")
         if number is not None and number not in self.numbers:
             known = ", ".join(map(str, self.numbers))
             raise ConfigError(f"{self.name}: has no branch {number}, only {known}")
@@ -107,32 +93,23 @@ class InContinuousBackup:
         self.branch = self._spans[-1].branch
         self.format = self.branch.format
         self._snapshots = {index: span for span in self._spans for index in span.snapshots}
+        self._published: dict[int, PublishedSnapshot | None] = {}
 
-    def _current(self) -> list[_Span]:
+    def _current(self) -> list[Span]:
         """Skip the branches whose writer stopped before it had shipped anything."""
         for number in reversed(self.numbers[1:]):
             spans, listing = self._lineage(number), self._listings[number]
-            if listing.ranges or listing.ends or listing.snapshots or len(spans) > 1:
+            if listing.reach or spans[-1].least_end > spans[-1].branch.start.index or spans[1:]:
                 return spans
         return self._lineage(self.numbers[0])
 
-    def _lineage(self, number: int) -> list[_Span]:
-        """Return a branch after its ancestors, back to a gap or to one that has expired."""
-        spans: list[_Span] = []
-        fork = None
-        while listing := self._listings.get(number):
-            try:
-                branch = layout.read_branch(self._target, number)
-            except ObjectMissingError as exc:
-                if number not in layout.list_branches(self._target):
-                    raise self._expired() from exc
-                raise
-            snapshots = [one for one in listing.snapshots if fork is None or one <= fork]
-            spans.insert(0, _Span(branch, listing.ranges, snapshots, listing.ends, fork))
-            if branch.fork != branch.start.index:
-                break
-            number, fork = branch.parent, branch.fork
-        return spans
+    def _lineage(self, number: int) -> list[Span]:
+        try:
+            return self.catalog.lineage(number)
+        except ObjectMissingError as exc:
+            if layout.list_branches(self._target).get(number) != self._listings[number]:
+                raise self._expired() from exc
+            raise
 
     def _expired(self) -> ExpiredError:
         return ExpiredError(f"{self.name}: objects have expired while they were read; try again")
@@ -150,10 +127,15 @@ class InContinuousBackup:
         return [one.branch for one in self._spans if one.branch.start.index <= index][-1]
 
     def starts(self) -> list[LogId]:
-        """Return the snapshots, after the empty state if the first range has not expired."""
+        """Return the snapshots, after the empty state, apart from those that have begun to expire.
+
+        A rule of the store deletes by age, so it may take a part or a range before the manifest.
+        """
         first, indexes = self._spans[0], sorted(self._snapshots)
-        if not first.branch.start.index and (1 in first.ranges[:1] or not indexes):
+        if not first.branch.start.index:
             indexes = sorted({0, *indexes})
+        while len(indexes) > 1 and self._has_expired(indexes[0]):
+            del indexes[0]
         if not indexes:
             number = self.branch.number
             indexes = [index for index, _ in self._listings[number].parts]
@@ -165,10 +147,43 @@ class InContinuousBackup:
             raise ObjectMissingError(text)
         return [LogId(0, index) for index in indexes]
 
+    def _has_expired(self, index: int) -> bool:
+        if span := self._snapshots.get(index):
+            with suppress(*LOST):
+                if self.catalog.missing_parts(span.branch.number, index):
+                    return True
+        later = (one for one in self._spans if one.fork is None or index < one.fork)
+        return not next(later).listing.holding(index + 1)
+
+    def unbroken(self, starts: list[LogId], last: int) -> list[LogId]:
+        """Leave out the starts from which a position cannot be reached, and warn of the cause."""
+        reached = [one for one in starts if one.index <= last]
+        for start, following in zip(reversed(reached[:-1]), reversed(reached), strict=False):
+            try:
+                for block in self.blocks(start):
+                    if block.last_id.index >= following.index:
+                        break
+            except LOST as exc:
+                logger.warning(
+                    "%s; the history before position %d is left out", exc, following.index
+                )
+                starts = starts[starts.index(following) :]
+                break
+        while len(starts) > 1 and starts[1].index <= last:
+            try:
+                self.snapshot(starts[0])
+                break
+            except SnapshotCorruptionError as exc:
+                starts = starts[1:]
+                logger.warning(
+                    "%s; the history before position %d is left out", exc, starts[0].index
+                )
+        return starts
+
     def _manifest(self, start: LogId) -> layout.Manifest | None:
         if (span := self._snapshots.get(start.index)) is None:
             return None
-        return layout.read_manifest(self._target, span.branch.number, start.index)
+        return self.catalog.manifest(span.branch.number, start.index)
 
     def time_at(self, start: LogId) -> int:
         """Return the time of a start, or of the entry after it; 0 if those objects are damaged."""
@@ -180,7 +195,9 @@ class InContinuousBackup:
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
         """Download the snapshot of a start."""
-        return self.fetch(start, self._fetched, self.report)
+        if start.index not in self._published:
+            self._published[start.index] = self.fetch(start, self._fetched, self.report)
+        return self._published[start.index]
 
     def fetch(
         self, start: LogId, directory: Path, report: Callable[[int], object]
@@ -188,7 +205,7 @@ class InContinuousBackup:
         """Publish the snapshot of a start in a store; `report` gets the size of each part."""
 
         def contents(parts: layout.Parts) -> Iterator[bytes]:
-            for content in layout.read_parts(self._target, parts):
+            for content in self._downloads.parts(parts):
                 report(len(content))
                 yield content
 
@@ -196,9 +213,11 @@ class InContinuousBackup:
             if (manifest := self._manifest(start)) is None:
                 return None
             return _unpack(layout.PartStream(contents(manifest.parts)), directory)
-        except (ObjectMissingError, CorruptionError) as exc:
+        except LOST as exc:
             self._require_retained(start)
             raise SnapshotCorruptionError(str(exc)) from exc
+        finally:
+            self._downloads.join()
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after a start."""
@@ -208,46 +227,64 @@ class InContinuousBackup:
                 for block in self._blocks_in(span, last):
                     last = block.last_id.index
                     yield block
-        except (ObjectMissingError, CorruptionError) as exc:
+        except LOST as exc:
             self._require_retained(start)
             exc.args = (f"{exc}; the log is sound up to position {last}",)
             raise
+        finally:
+            self._downloads.join()
 
-    def _blocks_in(self, span: _Span, last: int) -> Iterator[EntryBlock]:
-        """Read each range by the name that follows from the previous one, to skip none."""
-        # A process that takes over at its exit imports this module, and may not import that one.
-        from concurrent.futures import ThreadPoolExecutor
+    def _blocks_in(self, span: Span, last: int) -> Iterator[EntryBlock]:
+        """Read the range with the next entry, again and again, to skip none."""
+        least_end = span.least_end
+        while last < least_end:
+            for block in self._range_with(span, last + 1):
+                stop = None if span.fork is None else max(0, span.fork + 1 - block.first_index)
+                if wanted := block[max(0, last + 1 - block.first_index) : stop]:
+                    yield EntryBlock.of(wanted)
+                last = max(last, block.last_id.index)
 
-        if last >= span.least_end and (span.fork is not None or not span.ranges):
-            return
-        number, at = span.branch.number, bisect_right(span.ranges, last + 1) - 1
-        first = span.ranges[at] if at >= 0 else last + 1
-        ahead: deque[tuple[int, Future[list[EntryBlock]]]] = deque()
-        with ThreadPoolExecutor(_READ_AHEAD, "dengine_sm restore") as threads:
-            while first <= span.least_end:
-                if ahead and ahead[0][0] == first:
-                    blocks = ahead.popleft()[1].result()
-                else:
-                    blocks = layout.read_range(self._target, number, first)
-                for block in blocks:
-                    stop = None if span.fork is None else max(0, span.fork + 1 - block.first_index)
-                    if wanted := block[max(0, last + 1 - block.first_index) : stop]:
-                        yield EntryBlock.of(wanted)
-                first = blocks[-1].last_id.index + 1
-                size_bytes = sum(sum(map(len, block.payloads)) for block in blocks)
-                if len(span.ranges) >= _MANY_RANGES and size_bytes < _SMALL_BYTES:
-                    at = bisect_left(span.ranges, first)
-                    for index in span.ranges[at + len(ahead) : at + _READ_AHEAD]:
-                        read = threads.submit(layout.read_range, self._target, number, index)
-                        ahead.append((index, read))
+    def _range_with(self, span: Span, index: int) -> list[EntryBlock]:
+        """Return a range that has an entry. The writer may merge the listed ones meanwhile."""
+        number, errors = span.branch.number, dict[layout.Range, Exception | None]()
+        for is_relisted in (False, *[True] * _RETRIES):
+            if is_relisted:
+                found = layout.list_branches(self._target, f"log/{number:08}/").get(number)
+                span.listing.merged = sorted(
+                    {*span.listing.merged, *(found.merged if found else ())}
+                )
+            untried = [one for one in span.listing.holding(index) if one not in errors]
+            if is_relisted and not untried:
+                break
+            for one in untried:
+                self._downloads.begin(self._from(span, one))
+                try:
+                    content = self._downloads.range(layout.range_name(number, *one))
+                except LOST as exc:
+                    errors[one] = exc
+                    continue
+                if (blocks := layout.decode_range(content, one.first))[-1].last_id.index >= index:
+                    return blocks
+                errors[one] = None
+        missing = f"{self.name}: the object {layout.range_name(number, index)} is missing"
+        raise next(filter(None, errors.values()), ObjectMissingError(missing))
+
+    def _from(self, span: Span, one: layout.Range | None) -> Iterator[str]:
+        while one and (span.fork is None or one.first <= span.fork):
+            yield layout.range_name(span.branch.number, *one)
+            one = span.listing.after(one)
 
     def _require_retained(self, start: LogId) -> None:
         """Raise `ExpiredError` if a start is gone; the writer deletes it before what it needs."""
-        span = self._snapshots.get(start.index)
-        number = (span or self._spans[0]).branch.number
-        name = layout.manifest_name(number, start.index) if span else layout.range_name(number, 1)
-        was_listed = bool(span) or 1 in self._spans[0].ranges[:1]
-        if was_listed and not self._target.list(name):
+        if span := self._snapshots.get(start.index):
+            copy = span.listing.copies[start.index][-1]
+            name = layout.manifest_name(span.branch.number, start.index, copy)
+            is_gone = name not in self._target.list(name)
+        else:
+            first = self._spans[0]
+            name = layout.range_name(first.branch.number, 1)
+            is_gone = bool(first.listing.holding(1)) and not self._target.list(name)
+        if is_gone:
             raise self._expired()
 
     def unfinished(self) -> list[str]:

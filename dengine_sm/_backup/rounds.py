@@ -6,24 +6,29 @@ import asyncio
 import logging
 import math
 import os
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from typing import Any
+from functools import cached_property, partial
+from typing import Any, NoReturn
 
 import attrs
 
+from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import Note, write_note
 from dengine_sm._backup.protocols import BackupClock, ShippedNode
-from dengine_sm._backup.writer import BranchWriter, OtherWriterError
+from dengine_sm._backup.ranges import KnownRanges
+from dengine_sm._backup.retries import BRIEF_S, Patient
+from dengine_sm._backup.writer import BranchWriter, OtherWriterError, Source
 from dengine_sm._base.greenlets import stay_in
-from dengine_sm.backup import BackupTarget, ObjectExistsError
+from dengine_sm.backup import BackupTarget, ObjectExistsError, ObjectMissingError
 from dengine_sm.contract import LogId
 from dengine_sm.errors import DEngineError, StorageError
+from dengine_sm.snapshots import PublishedSnapshot
 
-INTERVAL_S = 0.8
-"""The lag is at most this time between two rounds, plus the duration of a round."""
-IDLE_S = 61.0
-"""The time between two requests of an idle node."""
+RETRY_S = 0.8
+"""The time after a round that has failed, at most."""
 SILENT_S = 10.0
 """A request that takes longer counts as an outage."""
 
@@ -42,31 +47,57 @@ class Rounds:
         note: of its data directory.
         target: returns the target, which may have to be opened.
         clock: tells the time.
+        interval_s: the lag is at most this time between two rounds, plus the duration of a round.
     """
 
     def __init__(
-        self, node: ShippedNode, note: Note, target: Callable[[], BackupTarget], clock: BackupClock
+        self,
+        node: ShippedNode,
+        note: Note,
+        target: Callable[[], BackupTarget],
+        clock: BackupClock,
+        interval_s: float,
     ) -> None:
-        self._node, self.note, self._target, self._clock = node, note, target, clock
+        self._node, self.note, self._open, self._clock = node, note, target, clock
+        self._interval_s = interval_s
+        self.patience_s = BRIEF_S
+        """For how long a request is repeated before it counts as an outage."""
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
         self.format = ""
         """Of the state machine; set before the first round."""
         self.writer: BranchWriter | None = None
         """None after a failure, so that the next round finds its place in the target again."""
-        self.shipped = self._confirmed = self.reached = 0
-        """What is reported, the branch's end when it was last confirmed, and its known end."""
+        self._branch: Branch | None = None
+        self.known = KnownRanges()
+        self.shipped = self.reached = 0
+        """What is reported, and the known end of the branch."""
         self.refusal = ""
         """Why the directory may not write the backup; no retry changes that."""
         self._errors: dict[str, str] = {}
-        """Why the "log" or a "snapshot" is not shipped."""
+        """Why the "log" is not shipped, the "upkeep" has failed, or there is a "loss"."""
         self.caught_up_s = note.behind_since_ms / 1000 or clock.wall()
-        self.due_s = self._idle_due_s = -math.inf
-        """When the next round is due, and the next request of an idle node."""
+        self.due_s = -math.inf
+        """When the next round is due."""
         self._busy_since_s = math.inf
         self.first_round: asyncio.Future[None] = self._loop.create_future()
         """Is done when a round has ended, in whatever way."""
-        self.is_abandoned = False
+        self.abandoned = threading.Event()
+        """Is set when the node has stopped waiting for the thread."""
+
+    @property
+    def is_abandoned(self) -> bool:
         """Whether the node has stopped waiting for the thread."""
+        return self.abandoned.is_set()
+
+    @cached_property
+    def target(self) -> Patient:
+        """The target, which may have to be opened."""
+        return Patient(self._open(), self._clock, lambda: self.patience_s, self.pause)
+
+    def pause(self, seconds: float) -> None:
+        """Sleep, unless the node stops waiting for this thread."""
+        self._clock.sleep(seconds, self.abandoned)
+        self.require_wanted()
 
     @property
     def is_silent(self) -> bool:
@@ -88,28 +119,39 @@ class Rounds:
         last, heartbeats = self._node.log.last_log_id.index, self._node.heartbeats
         return 0 if index + 1 in heartbeats and last in heartbeats else max(0, last - index)
 
-    def run(self, now: float, is_urgent: bool) -> BranchWriter:
-        """Ship what the log has, and report the outcome; if it is urgent, also heartbeats.
+    def run(self, now: float, is_urgent: bool = False, is_check: bool = False) -> BranchWriter:
+        """Ship what the log has if that is due, and report the outcome.
+
+        Args:
+            now: the present.
+            is_urgent: whether to ship at once, heartbeats too, and to mark the end.
+            is_check: whether an idle node makes its requests too, and the end is marked.
 
         Raises:
             Abandoned: the backup belongs to another directory, or the node has stopped.
         """
-        self.due_s = now + INTERVAL_S
+        is_due = is_urgent or now >= self.due_s
+        if is_due:
+            self.due_s = now + self._interval_s
+        return self._attempt(partial(self._ship, is_due, is_urgent, is_check))
+
+    def fence(self, index: int) -> None:
+        """Make sure that the branch is still this writer's, before ranges up to an index go."""
+        self._attempt(partial(self._ship, False, False, True, index))
+
+    def _attempt(self, ship: Callable[[], BranchWriter]) -> BranchWriter:
         try:
             with self.requesting():
                 try:
-                    writer = self._ship(now, is_urgent)
-                except ObjectExistsError:  # by a request that seemed to fail, or another writer
+                    writer = ship()
+                except (ObjectExistsError, ObjectMissingError):
+                    # The cause is a request that seemed to fail, another writer, or a loss.
                     self.writer = None
-                    writer = self._ship(now, is_urgent)
+                    writer = ship()
         except OtherWriterError as exc:
-            logger.error("%s", exc)
-            self.refusal = str(exc)
-            with suppress(StorageError):
-                self._remember(refusal=self.refusal)
-            raise Abandoned from None
+            self.give_up(exc)
         except Exception as exc:
-            self.writer = None
+            self.writer, self.due_s = None, min(self.due_s, self._clock.now() + RETRY_S)
             self.report("log", exc)
             raise
         finally:
@@ -118,54 +160,68 @@ class Rounds:
         self.report("log", None)
         return writer
 
+    def give_up(self, error: OtherWriterError) -> NoReturn:
+        """End the shipping for good."""
+        logger.error("%s", error)
+        self.refusal = str(error)
+        with suppress(StorageError):
+            self._remember(refusal=self.refusal)
+        raise Abandoned from None
+
     def _end_first_round(self) -> None:
         if not self.first_round.done():
             self.first_round.set_result(None)
 
-    def _ship(self, now: float, is_urgent: bool) -> BranchWriter:
+    def _ship(self, is_due: bool, is_urgent: bool, is_check: bool, mark: int = 0) -> BranchWriter:
         self._progress()
-        began_s, is_idle_due = self._clock.wall(), now >= self._idle_due_s
-        log = self._node.log
-        if (writer := self.writer) is None:
-            last, files = log.last_log_id.index, self._node.data_dir / "log"
-            writer = self.writer = BranchWriter.open(
-                self._target(), files, self.note, self.format, last, self._new_start
-            )
-            self.reached, is_urgent = writer.end, True
-            self._remember(
-                has_branch=True, may_take_over=False, backup_id="", parent=0, fork=0, end=()
-            )
-        is_urgent = is_urgent or bool(self.waiting(writer.end))
-        # An idle node alternates between its two requests: it ships heartbeats, or it confirms.
-        ships_idly = is_idle_due and self._confirmed == writer.end < log.last_log_id.index
-        if is_urgent:
+        began_s, is_new = self._clock.wall(), self.writer is None
+        writer = self.writer or self._reopen()
+        waits = bool(self.waiting(writer.end))
+        ships = is_new or is_urgent or (is_due if waits else is_check)
+        if ships or is_check:
             writer.require_own()
-        if is_urgent or ships_idly:
-            for end in writer.ship():
+            for end in writer.ship(self.known) if ships else ():
                 self.reached = end
                 self._progress()
-        if is_urgent:
-            writer.mark_end()
-        if is_urgent or (is_idle_due and not ships_idly):
+            if (
+                is_urgent
+                or writer.marked < mark
+                or (is_check and not mark and self.waiting(writer.marked))
+            ):
+                writer.mark()
+            if is_urgent or is_check:
+                writer.drop_old_marks()
             writer.confirm()
-            self._confirmed = writer.end
-            self.shipped = writer.end if writer.is_restorable else self.shipped
-        if is_urgent or is_idle_due:
-            self._idle_due_s = self._clock.now() + IDLE_S
-        if writer.is_restorable:
-            self.caught_up_s = began_s
+        if writer.is_restorable and not self.has_failed("loss"):
+            if ships or is_check:
+                self.shipped = writer.end
+            if ships or not waits:
+                self.caught_up_s = began_s
             if not self._errors:
                 self._remember(behind_since_ms=0)
+        return writer
+
+    def _reopen(self) -> BranchWriter:
+        files, last = self._node.data_dir / "log", self._node.log.last_log_id.index
+        source = Source(files, self.note, self.format, last, self._new_start)
+        now_ms = int(self._clock.wall() * 1000)
+        writer = self.writer = BranchWriter.open(self.target, source, self._branch, now_ms)
+        self._branch, self.reached = writer.branch, writer.end
+        self.shipped = min(self.shipped, writer.end) if writer.is_restorable else 0
+        self._remember(has_branch=True, may_take_over=False, backup_id="", parent=0, fork=0, end=())
         return writer
 
     def _new_start(self) -> LogId:
         if self._node.log.first_index == 1 and (self._node.is_new or not self.waiting(0)):
             return LogId.ZERO
         self._busy_since_s = math.inf
-        taking = asyncio.run_coroutine_threadsafe(self._node.take_snapshot(), self._loop)
-        last = taking.result().metadata.last_included
+        last = self.take_snapshot().result().metadata.last_included
         self._progress()
         return last
+
+    def take_snapshot(self) -> Future[PublishedSnapshot]:
+        """Have the node take a snapshot."""
+        return asyncio.run_coroutine_threadsafe(self._node.take_snapshot(), self._loop)
 
     @contextmanager
     def requesting(self) -> Iterator[None]:
@@ -177,11 +233,15 @@ class Rounds:
             self._busy_since_s = math.inf
 
     def _progress(self) -> None:
-        """Note that a request begins, unless the node has stopped waiting for this thread."""
+        """Note that a request begins."""
+        self.require_wanted()
+        self._busy_since_s = self._clock.now()
+
+    def require_wanted(self) -> None:
+        """Raise `Abandoned` if the node has stopped waiting for this thread."""
         stay_in(self._pid)
         if self.is_abandoned:
             raise Abandoned
-        self._busy_since_s = self._clock.now()
 
     def report(self, subject: str, error: Exception | None) -> None:
         """Log the beginning and the end of an outage, once each."""

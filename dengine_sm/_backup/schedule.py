@@ -1,26 +1,33 @@
-"""Decides when the log and the snapshots are shipped."""
+"""Decides when the log and the snapshots are shipped, and when the backup is checked."""
 
 from __future__ import annotations
 
 import math
 import threading
 from collections import deque
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TypeVar
 
+from dengine_sm._backup.keeper import Keeper, OutdatedError
 from dengine_sm._backup.protocols import BackupClock, ShippedNode
-from dengine_sm._backup.rounds import INTERVAL_S, Abandoned, Rounds
+from dengine_sm._backup.rounds import RETRY_S, Abandoned, Rounds
+from dengine_sm._backup.writer import BranchWriter, OtherWriterError
 from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.errors import StorageError
 from dengine_sm.snapshots import PublishedSnapshot
 
 T = TypeVar("T")
 
-RETRY_SNAPSHOT_S = 30.0
-BRIEF_CLOSE_S = 1.0
-"""How long a close waits in an outage, or for a snapshot."""
+CHECK_S = 61.0
+"""The time between two checks. An idle node makes no other requests."""
+_NAMES_PER_CHECK = 20_000
+"""A backup with more objects, as one that was never merged, is listed less often in proportion."""
+RETRY_UPKEEP_S = 30.0
+CLOSE_S, BRIEF_CLOSE_S = 10.0, 1.0
+"""How long a close waits for a target that has not failed; and in an outage, or for a snapshot."""
+_POLL_S = 0.05
 
 
 class Schedule:
@@ -31,8 +38,12 @@ class Schedule:
         self.wake = threading.Event()
         """Is set when a step is due before the time that the last one has returned."""
         self._flushes: deque[tuple[bool, Future[Exception | None]]] = deque()
-        self._is_flushing = False
-        self._snapshot_due_s = -math.inf
+        self._is_flushing = self._is_uploading = self._owes_expiry = False
+        self._keeper: Keeper | None = None
+        self._merging: Iterator[None] | None = None
+        """The merges that the last check has made possible, while some are left."""
+        self._check_due_s = self._retry_s = -math.inf
+        """When a check is due, and when the upkeep may go on after a failure."""
         self._closing_s = math.inf
         """When the node began to close."""
 
@@ -44,7 +55,7 @@ class Schedule:
 
     def close(self) -> None:
         """Make the next step the last one."""
-        self._closing_s = self._clock.now()
+        self._closing_s, self._rounds.patience_s = self._clock.now(), CLOSE_S
         self.wake.set()
 
     def step(self, now: float) -> float | None:
@@ -53,73 +64,166 @@ class Schedule:
         is_last = self._closing_s < math.inf
         flushes = [self._flushes.popleft() for _ in range(len(self._flushes))]
         self._is_flushing = bool(flushes)
-        if is_last or flushes or now >= self._rounds.due_s:
+        if is_last or flushes or now >= self._due_s():
             try:
                 error = self._ship(now, is_last or bool(flushes), any(one for one, _ in flushes))
             except Abandoned:
                 return None
             for _, done in flushes:
                 done.set_result(error)
-        return None if is_last else self._rounds.due_s
+        return None if is_last else self._due_s()
+
+    def _due_s(self) -> float:
+        if self._rounds.writer is None:
+            return self._rounds.due_s
+        upkeep_s = -math.inf if self._merging else self._check_due_s
+        return min(self._rounds.due_s, max(upkeep_s, self._retry_s))
 
     def _ship(self, now: float, is_urgent: bool, erases: bool) -> Exception | None:
-        """Ship the log, and then the newest snapshot; return what has failed."""
-        rounds = self._rounds
+        """Ship the log, and then do the upkeep; return what has failed."""
+        rounds, may_keep = self._rounds, erases or now >= self._retry_s
         snapshot, index = self._newest()  # read first, so that the round reaches it
+        is_check = may_keep and now >= self._check_due_s and self._closing_s == math.inf
         try:
-            writer = rounds.run(now, is_urgent or index > rounds.reached)
+            writer = rounds.run(now, is_urgent or index > rounds.reached, is_check)
         except Exception as exc:
             return exc
-        if not writer.is_restorable:  # the round may have taken the branch's first snapshot
+        if not may_keep:
+            return None
+        if not writer.is_restorable:  # the round may have taken the first one
             snapshot, index = self._newest()
-        is_new = index > writer.snapshot and writer.branch.start.index <= index <= writer.end
-        is_due = (is_new or rounds.has_failed("snapshot")) and now > self._snapshot_due_s
+        first = writer.branch.start.index + writer.has_start
+        if not max(first, writer.snapshot + 1) <= index <= writer.end:
+            snapshot = None
         try:
-            if (is_due or erases) and snapshot and is_new:
-                since = self._node.log.bytes_since
-                writer.upload(snapshot, since(writer.snapshot) - since(index), self._request)
-                rounds.run(self._clock.now(), is_urgent=True)
-            if erases:
-                if writer.snapshot < index:
-                    raise StorageError("the newest snapshot is not shipped yet")
-                writer.delete_before(writer.branch.number, writer.snapshot, self._request)
-            elif is_due:
-                writer.expire(self._node.kept_count, self._request)
+            self._keep(writer, snapshot, is_check, index if erases else None)
+        except OtherWriterError as exc:
+            rounds.give_up(exc)
         except Exception as exc:
-            if not erases and snapshot and not snapshot.directory.exists():
-                return None  # newer snapshots have replaced it meanwhile
-            rounds.writer, self._snapshot_due_s = None, self._clock.now() + RETRY_SNAPSHOT_S
-            rounds.report("snapshot", exc)
+            self._merging, self._check_due_s = None, -math.inf
+            is_replaced = snapshot is not None and not snapshot.directory.exists()  # by newer ones
+            if not erases and (is_replaced or isinstance(exc, OutdatedError)):
+                return None
+            self._retry_s = self._clock.now() + RETRY_UPKEEP_S
+            rounds.report("upkeep", exc)
             return exc
-        if is_due or erases:
-            rounds.report("snapshot", None)
         return None
+
+    def _keep(
+        self,
+        writer: BranchWriter,
+        snapshot: PublishedSnapshot | None,
+        is_check: bool,
+        erased: int | None,
+    ) -> None:
+        """Upload a new snapshot, check and heal the backup, and delete what is covered."""
+        rounds, keeper = self._rounds, self._keeper
+        if keeper is None or keeper.branch != writer.branch:
+            target = rounds.target.through(self._request)
+            keeper = self._keeper = Keeper(target, rounds, writer, self._clock.wall)
+            self._merging, is_check = None, is_check or self._closing_s == math.inf
+        if snapshot:
+            self._upload(keeper, snapshot)
+        if is_check := is_check or snapshot is not None or erased is not None:
+            self._heal(keeper)
+            if erased is not None:
+                keeper.erase_before(erased)
+            elif self._owes_expiry and keeper.expire(self._node.kept_count):
+                self._check_due_s = -math.inf  # merging needs a new listing
+            else:
+                self._merging = keeper.merge()
+            self._owes_expiry = False
+        if self._merging and not (self._is_flushing or self._closing_s < math.inf):
+            for _ in self._merging:
+                if self.wake.is_set() or self._clock.now() >= rounds.due_s:
+                    return
+            self._merging = None
+            rounds.report("upkeep", None)
+        elif is_check:
+            rounds.report("upkeep", None)
+
+    def _writer(self, keeper: Keeper) -> BranchWriter:
+        writer = self._rounds.writer or self._rounds.run(self._clock.now(), is_urgent=True)
+        if writer.branch != keeper.branch:
+            raise OutdatedError(f"{self._rounds.note.target}: has got a new branch")
+        return writer
+
+    def _upload(self, keeper: Keeper, snapshot: PublishedSnapshot) -> None:
+        index, since = snapshot.metadata.last_included.index, self._node.log.bytes_since
+        self._rounds.fence(0)
+        previous = self._writer(keeper).snapshot or keeper.branch.start.index
+        self._is_uploading = True
+        try:
+            keeper.upload(snapshot, since(previous) - since(index))
+        finally:
+            self._is_uploading = False
+        # A copy of the same snapshot is no reason to shorten the history.
+        self._owes_expiry = (
+            self._owes_expiry or index > previous or not self._writer(keeper).snapshot
+        )
+        self._writer(keeper).snapshot = index
+        self._rounds.run(self._clock.now(), is_urgent=True)
+
+    def _heal(self, keeper: Keeper) -> None:
+        """Check the backup, and upload a snapshot if it has lost objects, or has an old one."""
+        rounds = self._rounds
+        for is_first in True, False:
+            self._merging = None
+            health = keeper.check(self._writer(keeper))
+            self._check_due_s = self._clock.now() + CHECK_S * max(
+                1, keeper.count / _NAMES_PER_CHECK
+            )
+            if health.loss:
+                text = f"{rounds.note.target}: cannot be restored until it has a new snapshot"
+                rounds.shipped, error = 0, StorageError(f"{text}: {health.loss}")
+                rounds.report("loss", error)
+                if not is_first:
+                    raise error
+            elif not (health.wants_snapshot and is_first):
+                break
+            snapshot = self._take_snapshot()
+            rounds.run(self._clock.now(), is_urgent=True)
+            self._upload(keeper, snapshot)
+        if rounds.has_failed("loss"):
+            rounds.report("loss", None)
+            rounds.fence(0)
+
+    def _take_snapshot(self) -> PublishedSnapshot:
+        taking = self._rounds.take_snapshot()
+        while not wait([taking], _POLL_S).done:
+            self._between_requests()
+        return taking.result()
 
     def _newest(self) -> tuple[PublishedSnapshot | None, int]:
         snapshot = self._node.newest_snapshot
         return snapshot, snapshot.metadata.last_included.index if snapshot else 0
 
+    def _between_requests(self) -> None:
+        """Run the round that has become due; a long upload does not delay the log."""
+        rounds, now = self._rounds, self._clock.now()
+        rounds.require_wanted()
+        # The next host need not wait for a snapshot, unless a restore depends on it.
+        gives_up = bool(rounds.shipped) and now > self._closing_s + BRIEF_CLOSE_S
+        if gives_up or now >= rounds.due_s:
+            with suppress(Exception):  # the round has reported it
+                rounds.run(now, gives_up)
+        if gives_up and rounds.writer and rounds.writer.is_restorable:
+            raise Abandoned
+
     def _request(self, request: Callable[[], T]) -> T:
-        """Make a request for a snapshot; a long upload neither delays the log nor starts over.
+        """Make a request of the upkeep; an upload does not start over after an outage.
 
         An upload is read back as one stream, which cannot be suspended. So it stays within one
         step, and the rounds that become due meanwhile run from here.
         """
-        rounds = self._rounds
         while True:
-            now = self._clock.now()
-            # The next host need not wait for a snapshot, unless a restore depends on it.
-            gives_up = bool(rounds.shipped) and now > self._closing_s + BRIEF_CLOSE_S
-            if gives_up or now >= rounds.due_s:
-                with suppress(Exception):  # the round has reported it
-                    rounds.run(now, gives_up)
-            if gives_up and rounds.writer and rounds.writer.is_restorable:
-                raise Abandoned
+            self._between_requests()
             try:
-                with rounds.requesting():
+                with self._rounds.requesting():
                     return request()
             except TargetUnavailableError as exc:
-                if self._closing_s < math.inf or self._is_flushing or self._flushes:
+                is_awaited = self._closing_s < math.inf or self._is_flushing or self._flushes
+                if is_awaited or not self._is_uploading:
                     raise
-                rounds.report("snapshot", exc)
-            self._clock.sleep(INTERVAL_S, self.wake)
+                self._rounds.report("upkeep", exc)
+            self._clock.sleep(RETRY_S, self.wake)

@@ -6,8 +6,10 @@ import asyncio
 import logging
 import secrets
 import shutil
+import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -16,8 +18,9 @@ import attrs
 from dengine_sm._backup.layout import list_branches
 from dengine_sm._backup.ownership import Note, Seen, Verdict, decide, read_note, write_note
 from dengine_sm._backup.protocols import BackupClock, RealClock, ShippedNode
-from dengine_sm._backup.rounds import INTERVAL_S, Rounds
-from dengine_sm._backup.schedule import BRIEF_CLOSE_S, Schedule
+from dengine_sm._backup.retries import BRIEF_S, Patient
+from dengine_sm._backup.rounds import RETRY_S, Rounds
+from dengine_sm._backup.schedule import BRIEF_CLOSE_S, CLOSE_S, Schedule
 from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import enforce, survey
 from dengine_sm._base import inputs
@@ -34,8 +37,6 @@ T = TypeVar("T")
 
 START_S, EMPTY_START_S = 3.0, 20.0
 """How long a start waits for a new target, and how long if the data directory is empty."""
-CLOSE_S = 10.0
-"""How long a close waits for a target that has not failed."""
 
 logger = logging.getLogger("dengine_sm.backup")
 
@@ -144,7 +145,9 @@ class Shipper:
                 )
         if note != old:
             await in_thread(write_note, path, note)
-        rounds = self._rounds = Rounds(self._node, note, lambda: self._opened(note), self._clock)
+        rounds = self._rounds = Rounds(
+            self._node, note, lambda: self._opened(note), self._clock, self._section.interval_s
+        )
         rounds.refusal = decide(note, None, place=place).reason
         if rounds.refusal:
             logger.error("%s: no backup is made: %s", path, rounds.refusal)
@@ -182,7 +185,7 @@ class Shipper:
         path = self._node.data_dir
         cause = None
         try:
-            seen = Seen(has_objects=await self._ask(_has_objects, note, EMPTY_START_S))
+            seen = Seen(has_objects=await self._ask(self._has_objects, note, EMPTY_START_S))
         except (StorageError, TimeoutError) as exc:
             seen, cause = Seen(outage=str(exc) or f"{note.target} does not answer"), exc
         if (decision := decide(note, seen, empty_dir=path)).verdict is Verdict.REFUSE:
@@ -193,6 +196,11 @@ class Shipper:
             "pass create=False to connect, or set [node] require_data",
             *(path, note.target),
         )
+
+    def _has_objects(self, target: BackupTarget) -> bool:
+        pause = partial(self._clock.sleep, wake=threading.Event())
+        target = Patient(target, self._clock, lambda: BRIEF_S, pause)
+        return bool(list_branches(target, "branches/") or list_branches(target))
 
     async def start(self, format: str) -> None:
         """Begin to ship; the first start with a target waits briefly for its branch."""
@@ -218,7 +226,7 @@ class Shipper:
                     logger.error(text, status.lag_entries, status.target)
         finally:
             if rounds:
-                rounds.is_abandoned = True
+                rounds.abandoned.set()
             if self._target is not None:
                 self._target.close()
 
@@ -232,7 +240,7 @@ class Shipper:
             return
         answer = asyncio.wrap_future(self._schedule.flush(erases))
         while not answer.done() and self._thread and not (rounds.refusal or rounds.is_silent):
-            await self._clock.wait(INTERVAL_S, answer)
+            await self._clock.wait(RETRY_S, answer)
         if cause := answer.result() if answer.done() else rounds.error or "the node has stopped":
             raise StorageError(f"the backup {rounds.note.target} is out of reach: {cause}")
 
@@ -266,7 +274,3 @@ class Shipper:
         entries = rounds.waiting(shipped)
         lag_s = max(0.0, self._clock.wall() - rounds.caught_up_s) if entries else 0.0
         return BackupStatus(rounds.note.target, shipped, lag_s, entries, rounds.error)
-
-
-def _has_objects(target: BackupTarget) -> bool:
-    return bool(list_branches(target, "branches/") or list_branches(target))

@@ -11,7 +11,12 @@ import asyncio
 import os
 import sys
 import time
-from typing import Any
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class _Tracer:
@@ -42,6 +47,35 @@ def separate_loops() -> None:
         greenlet = sys.modules["greenlet"]
         if not isinstance(earlier := greenlet.gettrace(), _Tracer):
             greenlet.settrace(_Tracer(earlier))
+
+
+def beside_the_hub(function: Callable[P, T]) -> Callable[P, T]:
+    """Under gevent, run a function in a real thread, so that a hung disk stops only its caller."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        if not is_patched():
+            return function(*args, **kwargs)
+
+        def outcome() -> T | _Raised:
+            try:
+                return function(*args, **kwargs)
+            except Exception as exc:  # gevent would print it
+                return _Raised(exc)
+
+        pid = os.getpid()
+        result: T | _Raised = sys.modules["gevent"].get_hub().threadpool.apply(outcome)
+        stay_in(pid)
+        if isinstance(result, _Raised):
+            raise result.error
+        return result
+
+    return call
+
+
+class _Raised:
+    def __init__(self, error: Exception) -> None:
+        self.error = error
 
 
 def stay_in(pid: int) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import tzinfo
 from functools import partial
 from pathlib import Path
@@ -17,8 +17,10 @@ from typing import Protocol
 import attrs
 
 from dengine_sm._base.points_in_time import Moment, shown
+from dengine_sm._base.signatures import offered
 from dengine_sm._format_names import is_built_in
 from dengine_sm._history.archive import open_backup, unpack_backup
+from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
@@ -71,6 +73,13 @@ class Source(Protocol):
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after a start, at least all that were acknowledged."""
+
+
+class SupportsHoles(Protocol):
+    """A `Source` that may have lost a part of its history, and still has what follows."""
+
+    def unbroken(self, starts: list[LogId], last: int) -> list[LogId]:
+        """Leave out the starts from which a position cannot be reached."""
 
 
 @attrs.frozen
@@ -136,6 +145,8 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
     with _read_errors():
         if not (starts := source.starts()):
             raise StorageError(_NO_START)
+        if since == OLDEST and (pieces := offered(source, SupportsHoles)):
+            starts = pieces.unbroken(starts, (_position(source, starts, until) or starts[0]).index)
         oldest = LogPosition(starts[0].index, source.time_at(starts[0]))
         last = _position(source, starts, until)
         if last is None or (until and _is_after(until, last)):
@@ -156,10 +167,21 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
         )
 
 
+@contextmanager
+def _despite_damage() -> Iterator[None]:
+    """Damage after a position must not keep it from being restored; an outage is no damage."""
+    try:
+        yield
+    except TargetUnavailableError:
+        raise
+    except DEngineError:
+        pass
+
+
 def _first_format(source: Source) -> str:
     """Return the format at the first entry; a custom machine may have changed its version since."""
     if not is_built_in(source.format):
-        with suppress(DEngineError):  # damage after a position must not keep it from being restored
+        with _despite_damage():
             for block in source.blocks(LogId.ZERO):
                 if change := first_change(block.payloads):
                     return change.old
@@ -174,7 +196,7 @@ def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
     the present, plus the time that has elapsed between them, less 0.1% for drift.
     """
     first, count, ahead_ms, now_ms = None, 0, 0, time.time_ns() // 10**6
-    with suppress(DEngineError):  # damage after a position must not keep it from being restored
+    with _despite_damage():
         for block in source.blocks(max(one for one in starts if one.index <= last.index)):
             if times := block.times[max(0, last.index + 1 - block.first_index) :]:
                 first, count = first or times[0], count + len(times)

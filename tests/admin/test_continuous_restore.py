@@ -131,31 +131,35 @@ def damage(path):
 
 
 @pytest.mark.parametrize("harm", [os.unlink, damage])
-def test_each_missing_or_damaged_object_is_named(backup, harm, tmp_path):
+def test_each_missing_or_damaged_object_is_named(backup, at, harm, tmp_path):
     ranges = objects(backup, "log")
     names = [name for kind in ("branches", "snapshots", "parts") for name in objects(backup, kind)]
     # A missing oldest range looks like expiry.
     for number, name in enumerate(names + (ranges if harm is damage else ranges[1:])):
         copy, data = shutil.copytree(backup, tmp_path / f"copy{number}"), tmp_path / f"{number}"
         harm(copy / name)
-        is_harmless = harm is os.unlink and name.startswith("snapshots")
+        is_harmless = harm is os.unlink and name.startswith(("snapshots", "branches"))
 
-        assert name in cli("verify", copy, code=0 if is_harmless else 4).output
-        if name.startswith(("log", "branches")):
+        output = cli("verify", copy, code=0 if is_harmless else 4).output
+        assert name in output or (is_harmless and name.startswith("branches"))
+        if name.startswith("log") and int(name[-20:]) > at["c"]:
             assert name in restore(copy, data, code=4).stderr
             assert not data.exists() or set(os.listdir(data)) <= {"LOCK"}
         else:
-            restore(copy, data)  # the log replaces a snapshot
+            restore(copy, data)  # a snapshot and the ranges after it are enough
             assert lines_in(data) == "abcd"
 
 
-def test_the_positions_before_and_after_a_lost_range_can_be_restored(backup, at, tmp_path):
+def test_the_positions_before_and_after_a_lost_range_can_be_restored(backup, at, tmp_path, caplog):
     (backup / f"log/00000001/{at['a'] + 1:020}").unlink()
 
-    error = restore(backup, tmp_path / "all", code=4).stderr
+    restore(backup, tmp_path / "all")
+    error = restore(backup, tmp_path / "asked", "--since", at["a"], code=4).stderr
     restore(backup, tmp_path / "before", "--until", at["a"])
     restore(backup, tmp_path / "after", "--since", at["c"])
 
+    assert f"the history before position {at['b']} is left out" in caplog.text
+    assert (lines_in(tmp_path / "all"), lines_in(tmp_path / "all", at=at["b"])) == ("abcd", "ab")
     assert f"sound up to position {at['a']}" in error and f"--since {at['c']}" in error
     assert (lines_in(tmp_path / "before"), lines_in(tmp_path / "after")) == ("a", "abcd")
 

@@ -1,72 +1,22 @@
 """When the backup ships what. Each test calls `step` itself, beside a node without a backup."""
 
 import pytest
-from backup.clock import VirtualClock
+from backup.stepped import INTERVAL_S, Backup, MemoryTarget
 from support.polling import until_async
 
-from dengine_sm import NodeBuilder, NodeConfig
-from dengine_sm._backup import layout
-from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.ownership import Note
-from dengine_sm._backup.rounds import IDLE_S, INTERVAL_S, SILENT_S, Rounds
-from dengine_sm._backup.schedule import BRIEF_CLOSE_S, RETRY_SNAPSHOT_S, Schedule
-from dengine_sm._base.clock import ManualClock
+from dengine_sm._backup.retries import BRIEF_S
+from dengine_sm._backup.rounds import SILENT_S
+from dengine_sm._backup.schedule import BRIEF_CLOSE_S, CHECK_S, CLOSE_S, RETRY_UPKEEP_S
 from dengine_sm.backup import TargetUnavailableError
-from dengine_sm.config import NodeSection
 from dengine_sm.errors import StorageError
-from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._shipped import Shipped
 
-
-class Backup:
-    """A schedule on a real directory, which records its requests."""
-
-    def __init__(self, node, node_clock, path):
-        self.node, self.node_clock, self.clock = node, node_clock, VirtualClock()
-        self.requests = []
-        self.before = lambda method, name: None
-        """Is called before each request, and may raise."""
-        self._path, target = path, DirectoryTarget(path)
-        for method in ("create", "read", "list", "delete"):
-            setattr(target, method, self._recorded(getattr(target, method)))
-        core = core_of(node)
-        shipped = Shipped(core.directory, core.log, core.snapshotter, core.applier)
-        self.rounds = Rounds(shipped, Note(target.name, "token"), lambda: target, self.clock)
-        self.schedule = Schedule(shipped, self.rounds, self.clock)
-
-    def _recorded(self, method):
-        def request(name, *data):
-            self.requests.append(f"{method.__name__} {name.partition('/')[0]}")
-            self.before(method.__name__, name)
-            return method(name, *data)
-
-        return request
-
-    def step(self, after_s):
-        """Let time pass, take a step, and return its requests."""
-        self.clock.advance(after_s)
-        self.requests = []
-        self.next_s = self.schedule.step(self.clock.now())
-        return self.requests
-
-    async def put(self, *ttl_ms):
-        return (await self.node.propose(encode_command(Put(b"key", b"value", *ttl_ms)))).index
-
-    async def snapshot(self):
-        await self.put()
-        return (await self.node.take_snapshot()).last_included.index
-
-    def listing(self):
-        return layout.list_branches(DirectoryTarget(self._path))[1]
+SHIPMENT = ["read ends", "create log", "read branches"]
 
 
 @pytest.fixture
 async def backup(tmp_path):
-    (path := tmp_path / "backup").mkdir()
-    config, clock = NodeConfig(NodeSection(data_dir=tmp_path / "data")), ManualClock()
-    async with NodeBuilder(config).clock(clock).build() as node:
-        backup = Backup(node, clock, path)
+    async with Backup(tmp_path / "data", MemoryTarget()) as backup:
         await backup.put()
         assert "create branches" in backup.step(0)
         yield backup
@@ -80,25 +30,34 @@ def fail(error, prefix=""):
     return before
 
 
-async def test_commits_wait_for_the_next_round_which_makes_five_requests(backup):
+async def test_commits_wait_for_the_next_round_which_makes_one_upload(backup):
     await backup.put()
     last = await backup.put()
 
     assert backup.step(INTERVAL_S / 2) == []
     assert backup.next_s == INTERVAL_S
-    assert backup.step(INTERVAL_S / 2) == [
-        *("read branches", "create log", "create ends", "delete ends", "list branches")
-    ]
+    assert backup.step(INTERVAL_S / 2) == SHIPMENT
     assert (backup.rounds.shipped, backup.next_s) == (last, 2 * INTERVAL_S)
 
 
-async def test_an_idle_node_confirms_its_branch_about_once_a_minute(backup):
+async def test_the_interval_is_a_setting_that_a_check_does_not_shorten(tmp_path):
+    async with Backup(tmp_path / "data", MemoryTarget(), interval_s=3 * CHECK_S) as backup:
+        backup.step(0)
+        await backup.put()
+
+        uploads = ["create log" in backup.step(CHECK_S) for _ in range(3)]
+
+    assert uploads == [False, False, True]
+
+
+async def test_an_idle_node_checks_its_backup_about_once_a_minute(backup):
+    backup.step(CHECK_S)
     for _ in range(2):
-        assert backup.step(IDLE_S - 1) == []
-        assert backup.step(1) == ["list branches"]
+        assert backup.step(CHECK_S - 1) == []
+        assert backup.step(1) == ["read ends", "read branches", "list "]
 
 
-async def test_heartbeats_take_turns_with_confirmations_and_are_no_lag(backup):
+async def test_heartbeats_are_shipped_with_the_checks_and_are_no_lag(backup):
     async def heartbeat():
         index = backup.node.last_applied.index
         backup.node_clock.advance(60)
@@ -106,23 +65,49 @@ async def test_heartbeats_take_turns_with_confirmations_and_are_no_lag(backup):
         await until_async(lambda: backup.node.last_applied.index > index)
 
     await backup.put(3_600_000)
-    backup.step(1)
+    backup.step(CHECK_S)
 
-    for expected in ("create log", "list branches", "create log"):
+    for _ in range(2):
         await heartbeat()
         assert backup.step(1) == []
         assert backup.rounds.waiting(backup.rounds.shipped) == 0
-        assert backup.step(IDLE_S) == [expected]
+        assert backup.step(CHECK_S) == [*SHIPMENT, "list "]
 
 
-async def test_a_failed_round_is_repeated_after_the_interval(backup):
+def fail_for(backup, seconds):
+    def before(method, name):
+        if backup.clock.now() < end_s:
+            raise TargetUnavailableError("slow down")
+
+    end_s, backup.before = backup.clock.now() + seconds, before
+
+
+async def test_a_brief_failure_is_no_outage_and_lists_nothing(backup, caplog):
+    last = await backup.put()
+    fail_for(backup, INTERVAL_S + BRIEF_S / 2)
+
+    assert {*backup.step(INTERVAL_S)} == {*SHIPMENT}
+    assert (backup.rounds.shipped, caplog.text) == (last, "")
+
+
+async def test_a_close_repeats_its_requests_for_longer(backup):
+    last = await backup.put()
+    fail_for(backup, CLOSE_S - 2)
+
+    backup.schedule.close()
+    backup.step(0)
+
+    assert backup.rounds.shipped == last
+
+
+async def test_a_failed_round_is_reported_at_its_deadline_and_repeated(backup):
     last, caught_up_s = await backup.put(), backup.rounds.caught_up_s
     backup.before = fail(TargetUnavailableError("it is down"))
 
-    assert len(backup.step(INTERVAL_S)) == 1
+    assert 3 < len(backup.step(INTERVAL_S)) < 10
+    assert backup.clock.now() <= INTERVAL_S + BRIEF_S
     assert (backup.rounds.error, backup.rounds.caught_up_s) == ("it is down", caught_up_s)
     backup.before = lambda *_: None
-    assert backup.step(INTERVAL_S / 2) == []
     backup.step(INTERVAL_S)
     assert (backup.rounds.error, backup.rounds.shipped) == (None, last)
     assert backup.rounds.caught_up_s == backup.clock.wall()
@@ -136,9 +121,9 @@ async def test_a_slow_request_counts_as_an_outage_while_it_lasts(backup, taken_s
 
     errors, backup.before = [], slowly
 
-    backup.step(IDLE_S)
+    backup.step(CHECK_S)
 
-    assert errors == [f"{backup.rounds.note.target} does not answer" if is_silent else None]
+    assert errors[-1] == (f"{backup.rounds.note.target} does not answer" if is_silent else None)
     assert backup.rounds.error is None
 
 
@@ -178,7 +163,7 @@ async def test_a_snapshot_that_has_failed_waits_longer_than_the_log(backup):
     assert "create parts" in backup.step(1)
     backup.before, last = lambda *_: None, await backup.put()
 
-    assert "create parts" not in backup.step(RETRY_SNAPSHOT_S - 1)
+    assert "create parts" not in backup.step(RETRY_UPKEEP_S - 1)
     assert (backup.rounds.shipped, backup.rounds.error) == (last, "it is refused")
     backup.step(2)
     assert (backup.listing().snapshots, backup.rounds.error) == ([index], None)
@@ -186,16 +171,17 @@ async def test_a_snapshot_that_has_failed_waits_longer_than_the_log(backup):
 
 async def test_an_upload_goes_on_after_an_outage_and_rounds_run_meanwhile(backup):
     def unreadable(method, name):
-        if method == "read" and name.startswith("parts/") and backup.clock.now() < IDLE_S + 5:
+        if method == "read" and name.startswith("parts/") and backup.clock.now() < CHECK_S + 5:
             raise TargetUnavailableError("it is down")
 
     index, backup.before = await backup.snapshot(), unreadable
+    waiting = backup.rounds.waiting
+    backup.rounds.waiting = lambda at: waiting(at) + 1
 
     requests = backup.step(1)
 
     during = requests[requests.index("read parts") : requests.index("create snapshots")]
-    assert during.count("list branches") == 1
-    assert during.count("read parts") == pytest.approx(backup.clock.now() / INTERVAL_S, abs=2)
+    assert during.count("read ends") > 10  # each round begins so
     assert (requests.count("create parts"), backup.listing().snapshots) == (1, [index])
     assert backup.rounds.error is None
 

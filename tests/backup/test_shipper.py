@@ -157,8 +157,10 @@ def listing(target, branch=1):
 
 
 def entries_in(target, branch=1):
-    ranges = (layout.read_range(target, branch, one) for one in listing(target, branch).ranges)
-    entries = [entry for blocks in ranges for block in blocks for entry in block]
+    found = listing(target, branch)
+    ranges = sorted([*map(layout.Range, found.ranges), *found.merged])
+    blocks = [block for one in ranges for block in layout.read_range(target, branch, *one)]
+    entries = [*{entry.index: entry for block in blocks for entry in block}.values()]
     assert [one.index for one in entries] == [*range(entries[0].index, entries[-1].index + 1)]
     return entries
 
@@ -247,6 +249,7 @@ async def test_an_outage_keeps_the_log_and_is_logged_once(data, target, faults, 
         for _ in range(4):
             last = await put(node)
             await node.take_snapshot()
+        await failing(node)
         attempts = faults.requests.total()
         await until_async(lambda: faults.requests.total() > attempts + 3)
         status = node.status()
@@ -364,8 +367,10 @@ async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(da
             await put(old)
             assert "has taken this backup over" in await failing(old)
             assert old.status().backup.shipped_index == 0
-            await snapshot_shipped(new, target, 2)
-    assert [*layout.list_branches(target)] == [2]
+            assert listing(target, 2).parts == []
+            for branches in [1, 2], [2]:
+                await snapshot_shipped(new, target, 2)
+                assert [*layout.list_branches(target)] == branches
 
 
 @pytest.mark.slow

@@ -1,0 +1,136 @@
+"""What one listing of a backup shows: its branches, their ancestry, and their snapshots.
+
+The writer checks its backup with the same rules by which a reader restores it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+import attrs
+
+from dengine_sm._backup import layout
+from dengine_sm._backup.layout import Branch, Listing, Manifest
+from dengine_sm.backup import BackupTarget, ObjectMissingError
+from dengine_sm.errors import CorruptionError
+
+T = TypeVar("T")
+
+LOST = (ObjectMissingError, CorruptionError)
+"""The errors of an object that is missing or damaged."""
+
+
+@attrs.define
+class Span:
+    """The part of a branch that belongs to the history of the branch that is read."""
+
+    branch: Branch
+    listing: Listing
+    fork: int | None
+    """The last index that counts; None in the branch that is read."""
+
+    @property
+    def snapshots(self) -> list[int]:
+        """The indexes of those that count."""
+        return [one for one in self.listing.snapshots if self.fork is None or one <= self.fork]
+
+    @property
+    def least_end(self) -> int:
+        """An index that the ranges have to reach."""
+        if self.fork is not None:
+            return self.fork
+        return max(self.branch.start.index, self.listing.reach, *self.listing.ends)
+
+
+class Catalog:
+    """Reads each record and manifest of a listing once, when it is needed.
+
+    Args:
+        target: the backup.
+        listings: all of its objects.
+        known: what earlier catalogs have read, by name; this one adds to it.
+    """
+
+    def __init__(
+        self,
+        target: BackupTarget,
+        listings: dict[int, Listing],
+        known: dict[str, Any] | None = None,
+    ) -> None:
+        self._target, self.listings = target, listings
+        self._known = {} if known is None else known
+        self.damaged: dict[int, str] = {}
+        """The errors of the records that a repetition has replaced, by branch."""
+
+    def _once(self, name: str, read: Callable[..., T], *arguments: int) -> T:
+        if name not in self._known:
+            self._known[name] = read(self._target, *arguments)
+        found: T = self._known[name]
+        return found
+
+    def manifest(self, number: int, index: int, copy: int | None = None) -> Manifest:
+        """Return a manifest of a listed snapshot; by default that of its last upload."""
+        at = number, index, self.listings[number].copies[index][-1] if copy is None else copy
+        return self._once(layout.manifest_name(*at), layout.read_manifest, *at)
+
+    def branch(self, number: int) -> Branch:
+        """Return the record of a listed branch, from any object that has it.
+
+        If only snapshots of `backup/1` are left, they stand for a branch without an owner.
+        """
+        listing, name = self.listings[number], layout.branch_name(number)
+        error: Exception = ObjectMissingError(f"{self._target.name}: the object {name} is missing")
+        try:
+            if listing.has_record:
+                return self._once(name, layout.read_branch, number)
+        except LOST as exc:
+            error = exc
+        if isinstance(error, CorruptionError):
+            self.damaged[number] = str(error)
+        oldest = None
+        for found in self._repetitions(number):
+            if found.branch:
+                return found.branch
+            oldest = found if isinstance(found, Manifest) else oldest
+        if oldest is None:
+            raise error
+        return Branch(number, "", "", oldest.format, oldest.created_ms, oldest.last)
+
+    def _repetitions(self, number: int) -> Iterator[layout.Mark | Manifest]:
+        listing = self.listings[number]
+        reads: list[Callable[[], layout.Mark | Manifest]] = [
+            partial(self._once, layout.end_name(number, index), layout.read_mark, number, index)
+            for index in listing.ends[-1:]
+        ]
+        reads += [partial(self.manifest, number, index) for index in reversed(listing.snapshots)]
+        for read in reads:
+            with suppress(*LOST):
+                yield read()
+
+    def lineage(self, number: int) -> list[Span]:
+        """Return a branch after its ancestors, back to a gap or to one that has expired."""
+        spans = [Span(branch := self.branch(number), self.listings[number], None)]
+        with suppress(*LOST):
+            while branch.fork == branch.start.index and branch.parent in self.listings:
+                fork, branch = branch.fork, self.branch(branch.parent)
+                spans.insert(0, Span(branch, self.listings[branch.number], fork))
+        return spans
+
+    @cached_property
+    def parts(self) -> set[str]:
+        """The names of all parts."""
+        return {name for listing in self.listings.values() for _, name in listing.parts}
+
+    def missing_parts(self, number: int, index: int) -> list[str]:
+        """Name the parts of a snapshot that are not listed."""
+        names = self.manifest(number, index).parts.names()
+        return [name for name in names if name not in self.parts]
+
+    def is_whole(self, number: int, index: int) -> bool:
+        """Tell whether a snapshot has a sound manifest and all of its parts."""
+        with suppress(*LOST):
+            return not self.missing_parts(number, index)
+        return False

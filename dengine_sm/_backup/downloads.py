@@ -1,0 +1,101 @@
+"""Downloads the objects of a backup for a reader: several at a time, and each range once."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import threading
+import weakref
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import IO
+
+from dengine_sm._backup import layout
+from dengine_sm._backup.retries import Patient
+from dengine_sm.backup import BackupTarget
+
+AT_ONCE = 8
+_KEPT_BYTES = 1 << 30
+"""Of ranges, which are read in several passes; also at most a quarter of the free space."""
+
+
+class Downloads:
+    """Is used by one thread, which calls `join` before it closes the target.
+
+    Args:
+        target: the backup.
+        scratch: a directory for the ranges that were read.
+    """
+
+    def __init__(self, target: Patient, scratch: Path) -> None:
+        self._target, self._scratch = target, scratch
+        self._early: dict[str, tuple[threading.Thread, list[bytes]]] = {}
+        self._kept: dict[str, tuple[int, int]] = {}
+        self._file: IO[bytes] | None = None
+        self._room = _KEPT_BYTES
+
+    def begin(self, names: Iterable[str]) -> None:
+        """Download the next objects in the background; `_take` repeats what fails there."""
+        wanted = [*islice(names, AT_ONCE)]
+        if len(wanted) < AT_ONCE and not self._early:
+            return  # each concurrent request may need a connection, or a process
+        for name in wanted:
+            if name not in self._early and name not in self._kept:
+                result: list[bytes] = []
+                thread = threading.Thread(target=self._try, args=(name, result), daemon=True)
+                with suppress(RuntimeError):  # Python 3.12 starts no thread at exit
+                    thread.start()
+                    self._early[name] = thread, result
+
+    def _try(self, name: str, result: list[bytes]) -> None:
+        with suppress(Exception):
+            result.append(_content(self._target.target, name))
+
+    def _take(self, name: str) -> bytes:
+        if name in self._early:
+            thread, result = self._early.pop(name)
+            thread.join()
+            if result:
+                return result[0]
+        return _content(self._target, name)
+
+    def join(self) -> None:
+        """Wait for the downloads in the background, and keep no content in memory."""
+        while self._early:
+            name, (thread, result) = self._early.popitem()
+            thread.join()
+            if result and name.startswith("log/"):
+                self._keep(name, result[0])
+
+    def range(self, name: str) -> bytes:
+        """Return the verified content of a range."""
+        if self._file and name in self._kept:
+            return os.pread(self._file.fileno(), *self._kept[name])
+        self._keep(name, content := self._take(name))
+        return content
+
+    def _keep(self, name: str, content: bytes) -> None:
+        with suppress(OSError):  # then it is downloaded again
+            if self._file is None:
+                self._room = min(self._room, shutil.disk_usage(self._scratch).free // 4)
+                self._file = tempfile.TemporaryFile(buffering=0, dir=self._scratch)  # noqa: SIM115
+                weakref.finalize(self, self._file.close)
+            offset = self._file.tell()
+            if offset + len(content) <= self._room and self._file.write(content) == len(content):
+                self._kept[name] = len(content), offset
+
+    def parts(self, parts: layout.Parts) -> Iterator[bytes]:
+        """Yield the verified content of each part."""
+        names = parts.names()
+        for at, name in enumerate(names):
+            self.begin(names[at : at + AT_ONCE])
+            yield self._take(name)
+
+
+def _content(target: BackupTarget, name: str) -> bytes:
+    if name.startswith("log/"):
+        return layout.read_content(target, name)[0]
+    return layout.read_object(target, name)

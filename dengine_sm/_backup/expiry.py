@@ -1,0 +1,88 @@
+"""Decides which objects of a backup are older than its retained history."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+from dengine_sm._backup import layout
+from dengine_sm._backup.catalog import LOST, Catalog
+from dengine_sm.backup import BackupTarget
+
+KeptCount = Callable[[Iterator[tuple[float, int]]], int]
+"""Is given the age and the size of each start, as `_retention` has them."""
+
+
+def oldest_retained(
+    catalog: Catalog, branch: int, kept_count: KeptCount, now_s: float
+) -> tuple[int, int] | None:
+    """Return the branch and the index of a snapshot; None if all history is retained."""
+    starts, limits, size_bytes = [*_snapshots_behind(catalog, branch)], [], 0
+    for start in starts:
+        manifest = catalog.manifest(*start)
+        size_bytes += manifest.size_bytes
+        limits.append((now_s - manifest.created_ms / 1000, size_bytes))
+        size_bytes += manifest.log_bytes
+    # The last one stands for the log before the oldest snapshot.
+    count = kept_count(iter([*limits, (0, size_bytes)]))
+    return starts[count - 1] if count <= len(starts) else None
+
+
+def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]]:
+    """Yield the whole snapshots, newest first, apart from those that a restore went back over."""
+    parent, fork = newest, None
+    for number in reversed(catalog.listings):
+        if number > parent:
+            continue
+        for index in reversed(catalog.listings[number].snapshots):
+            if (number < parent or fork is None or index <= fork) and catalog.is_whole(
+                number, index
+            ):
+                yield number, index
+        parent, fork = number - 1, None
+        with suppress(*LOST):
+            if (branch := catalog.branch(number)).parent:
+                parent, fork = branch.parent, branch.fork
+
+
+def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> Iterator[list[str]]:
+    """Yield what a snapshot covers, in groups. In this order, an interruption leaves no gap."""
+    for number, found in catalog.listings.items():
+        if number > branch:
+            return
+        snapshots, parts = found.snapshots, found.parts
+        ranges = sorted([*map(layout.Range, found.ranges), *found.merged])
+        if number == branch:
+            snapshots = [one for one in snapshots if one < index]
+            # The range with the snapshot's next entry stays, and so does the last one.
+            begun = max((one.first for one in ranges if one.first <= index + 1), default=0)
+            ranges = [
+                one
+                for one in ranges
+                if 0 < one.last <= index or (not one.last and one.first < begun)
+            ]
+            parts = [one for one in parts if one[0] < index]
+            if begun in found.ranges and any(at == begun for at, _ in parts):
+                with suppress(*LOST):  # some may be those of a large range
+                    own = layout.parts_of_range(target, branch, begun)
+                    parts = [one for one in parts if one[1] not in own]
+        yield [layout.manifest_name(number, at, n) for at in snapshots for n in found.copies[at]]
+        yield [layout.range_name(number, *one) for one in ranges if one.first == 1]
+        later = [layout.range_name(number, *one) for one in ranges if one.first > 1]
+        yield later + [name for _, name in parts]
+        if number < branch:
+            yield [
+                *(layout.end_name(number, one) for one in found.ends),
+                layout.branch_name(number),
+            ]
+
+
+def replaced_copies(catalog: Catalog, branch: int) -> Iterator[list[str]]:
+    """Yield the objects of the earlier uploads of a snapshot whose last one is whole, in groups."""
+    for index, copies in catalog.listings[branch].copies.items():
+        for copy in copies[:-1] if copies[1:] and catalog.is_whole(branch, index) else ():
+            parts = []
+            with suppress(*LOST):
+                parts = catalog.manifest(branch, index, copy).parts.names()
+            yield [layout.manifest_name(branch, index, copy)]
+            yield parts

@@ -1,0 +1,211 @@
+"""Keeps a branch restorable: uploads its snapshots, checks it, and deletes what is covered."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import attrs
+
+from dengine_sm._backup import expiry, layout
+from dengine_sm._backup.catalog import LOST, Catalog, Span
+from dengine_sm._backup.layout import Manifest, Parts
+from dengine_sm._backup.merging import Merger
+from dengine_sm._backup.retries import Patient
+from dengine_sm._backup.rounds import Rounds
+from dengine_sm._backup.writer import BranchWriter, taken_over
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import SnapshotError, StorageError
+from dengine_sm.log._embedded import time_at
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.snapshots import PublishedSnapshot, send_files, verify_archive
+
+SNAPSHOT_AGE_S = 5 * 86400
+"""The newest state depends on no older object, so a store may delete objects after a week."""
+_MOST_READS = 256
+"""A check that would read more ranges asks for a snapshot, which also makes a restore quick."""
+_MOST_WATCHED = 50_000
+
+logger = logging.getLogger("dengine_sm.backup")
+
+
+@attrs.frozen
+class Health:
+    """The result of a check."""
+
+    loss: str = ""
+    """Why the newest state cannot be restored."""
+    wants_snapshot: bool = True
+
+
+class Keeper:
+    """Serves one branch, in the thread of the rounds.
+
+    Args:
+        target: the backup; rounds may run before each of its requests.
+        rounds: ship the branch.
+        writer: of the branch, at present.
+        wall: returns seconds since 1970.
+    """
+
+    def __init__(
+        self, target: Patient, rounds: Rounds, writer: BranchWriter, wall: Callable[[], float]
+    ) -> None:
+        self._target, self._rounds, self._wall = target, rounds, wall
+        self.branch, self._number, self._log = writer.branch, writer.branch.number, writer.log
+        self._writer, self._end = writer, writer.end
+        """The writer and its end, as of the last check."""
+        self._catalog = Catalog(target, {})
+        self.count = 0
+        """How many objects the last check has listed."""
+        self._records: dict[str, Any] = {}
+        self._watched: set[str] = set()
+        """The names that the last check has listed, and that were not deleted from here."""
+        self._merger = Merger(target, self._number, rounds.known, self._delete, writer.settled)
+
+    def upload(self, snapshot: PublishedSnapshot, log_bytes: int) -> None:
+        """Copy a snapshot that the ranges have reached, read it back, and write its manifest."""
+        target, metadata, count = self._target, snapshot.metadata, 0
+        last, time_ms = metadata.last_included, 0
+        with suppress(PurgedError, StorageError):  # the log may be purged meanwhile
+            time_ms = time_at(self._log, last.index)
+        prefix = layout.new_parts_prefix(self._number, last.index)
+        for count, content in enumerate(_in_parts(send_files(snapshot.directory)), 1):
+            layout.write_object(target, layout.part_name(prefix, count - 1), content)
+        parts = Parts(prefix, count)
+        try:
+            if verify_archive(layout.PartStream(layout.read_parts(target, parts))) != metadata:
+                raise SnapshotError(f"{target.name}: {prefix} is another snapshot than was sent")
+        except (SnapshotError, *LOST):
+            target.delete_many(parts.names())
+            raise
+        found = layout.list_branches(target, layout.manifest_name(self._number, last.index))
+        copy = found[self._number].copies[last.index][-1] + 1 if found else 0
+        facts = time_ms, int(self._wall() * 1000), snapshot.size_bytes, parts, log_bytes
+        manifest = Manifest(last, metadata.format, *facts, self.branch)
+        self._records.pop(layout.manifest_name(self._number, last.index, copy), None)
+        layout.write_manifest(target, self._number, manifest, copy)
+
+    def check(self, writer: BranchWriter) -> Health:
+        """List the backup, and find out whether its newest state can be restored.
+
+        Raises:
+            OtherWriterError: it has a newer branch.
+        """
+        self._writer, self._end = writer, writer.end
+        self._merger.settled = writer.settled = min(self._merger.settled, writer.end)
+        listings = layout.by_branch(names := self._target.list(""))
+        self.count = len(names)
+        self._notice_vanished({*names})
+        if (newest := max(listings, default=0)) > self._number:
+            raise taken_over(self._target, newest)
+        if not (own := listings.setdefault(self._number, layout.Listing())).has_record:
+            layout.write_branch(self._target, self.branch)
+            own.has_record = True
+        self._records[layout.branch_name(self._number)] = self.branch
+        self._catalog = Catalog(self._target, listings, self._records)
+        return self._health(self._catalog.lineage(self._number))
+
+    def _notice_vanished(self, names: set[str]) -> None:
+        if gone := sorted(one for one in self._watched - names if not one.startswith("ends/")):
+            text = "%s: %d objects have vanished, such as %s; does a lifecycle rule delete them?"
+            logger.warning(text, self._target.name, len(gone), gone[0])
+        self._watched = names if len(names) <= _MOST_WATCHED else set()
+        self._rounds.known.keep_only(names)
+        for name in self._records.keys() - names:
+            del self._records[name]
+
+    def _health(self, spans: list[Span]) -> Health:
+        starts = [(span.branch.number, index) for span in spans for index in span.snapshots]
+        if whole := next((one for one in reversed(starts) if self._catalog.is_whole(*one)), None):
+            index, created_ms = whole[1], self._catalog.manifest(*whole).created_ms
+        elif not spans[0].branch.start.index:
+            index, created_ms = 0, spans[0].branch.time_ms
+        else:
+            return Health("it has no whole snapshot")
+        is_old = bool(self._end) and self._wall() - created_ms / 1000 > SNAPSHOT_AGE_S
+        wants_snapshot = is_old or index < self._writer.snapshot
+        known, reads = self._rounds.known, 0
+        for span in spans:
+            while index < (self._end if span.fork is None else span.fork):
+                count = len(known.extents)
+                if not (last := self._reach(span, index + 1)):
+                    name = layout.range_name(span.branch.number, index + 1)
+                    return Health(f"the object {name} is missing or damaged")
+                if (reads := reads + len(known.extents) - count) > _MOST_READS:
+                    return Health()
+                index = last if span.fork is None else min(last, span.fork)
+        return Health("", wants_snapshot)
+
+    def _reach(self, span: Span, index: int) -> int:
+        """Return the last index of a range with an entry; 0 if there is none."""
+        known, number = self._rounds.known, span.branch.number
+        for one in span.listing.holding(index):
+            if one.last and layout.range_name(number, *one) not in known.extents:
+                return one.last
+            extent = known.extent(self._target, number, one)
+            if extent and extent.last >= index and self._catalog.parts.issuperset(extent.parts):
+                return extent.last
+        return 0
+
+    def merge(self) -> Iterator[None]:
+        """Delete what the last check has shown twice, and merge its ranges, in small steps."""
+        self._delete_groups(expiry.replaced_copies(self._catalog, self._number))
+        yield from self._merger.merge(self._catalog.listings[self._number], self._end)
+
+    def expire(self, kept_count: expiry.KeptCount) -> bool:
+        """Delete all that is older than the retained snapshots; tell whether there was any."""
+        start = expiry.oldest_retained(self._catalog, self._number, kept_count, self._wall())
+        if start:
+            self._delete_groups(expiry.before(self._target, self._catalog, *start))
+        return start is not None
+
+    def erase_before(self, index: int) -> None:
+        """Delete all that an own snapshot covers, also from the middle of a merged range."""
+        listing, known = self._catalog.listings[self._number], self._rounds.known
+        if index not in listing.copies or not self._catalog.is_whole(self._number, index):
+            raise StorageError("the newest snapshot is not shipped yet")
+        if mixed := [one for one in listing.holding(index + 1) if one.last and one.first <= index]:
+            blocks = layout.read_range(self._target, self._number, *mixed[0])
+            later = [one[max(0, index + 1 - one.first_index) :] for one in blocks]
+            rest = layout.Range(index + 1, mixed[0].last)
+            content = layout.encode_range(map(EntryBlock.of, filter(None, later)))
+            if rest not in listing.merged or not known.extent(self._target, self._number, rest):
+                known.create(self._target, self._number, rest, content)
+            listing.merged = sorted({*listing.merged, rest} - {*mixed})
+        self._delete_groups(expiry.before(self._target, self._catalog, self._number, index))
+        self._delete([layout.range_name(self._number, *one) for one in mixed])
+
+    def _delete_groups(self, groups: Iterable[Sequence[str]]) -> None:
+        for names in groups:
+            self._delete(names)
+
+    def _delete(self, names: Sequence[str]) -> None:
+        """Delete objects, unless the branch may have changed since the last check."""
+        if names:
+            self._writer.settled = self._merger.settled
+            self._rounds.fence(self._end)
+        for at in range(0, len(names), self._target.most_deletes):
+            if self._rounds.writer is not self._writer:
+                raise OutdatedError(f"{self._target.name}: has failed since it was listed")
+            self._watched.difference_update(some := names[at : at + self._target.most_deletes])
+            self._target.delete_many(some)
+            for name in some:
+                self._rounds.known.release(name)
+
+
+class OutdatedError(StorageError):
+    """The writer has found its place again, and may have shipped ranges anew."""
+
+
+def _in_parts(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    part = bytearray()
+    for chunk in chunks:
+        part += chunk
+        if len(part) >= layout.PART_BYTES:
+            yield bytes(part)
+            part.clear()
+    if part:
+        yield bytes(part)

@@ -1,0 +1,97 @@
+"""Merges the ranges of a branch, so that their number follows the size of the log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from dengine_sm._backup import layout
+from dengine_sm._backup.layout import PART_BYTES, Range
+from dengine_sm._backup.ranges import LARGE_BYTES, Extent, KnownRanges
+from dengine_sm.backup import BackupTarget
+
+LEAST_SHIPMENTS = 32
+"""Fewer are not worth the requests of a merge."""
+
+
+class Merger:
+    """Joins consecutive ranges into objects of up to `PART_BYTES`, which are then settled.
+
+    Until one is full, the new shipments are joined with each range before them that is not larger
+    than all that follows it. So a byte is copied a few times, and a few ranges are not settled.
+
+    Args:
+        target: the backup.
+        branch: the writer's own.
+        known: its ranges.
+        delete: deletes objects.
+        settled: see `Mark.settled`.
+    """
+
+    def __init__(
+        self,
+        target: BackupTarget,
+        branch: int,
+        known: KnownRanges,
+        delete: Callable[[Sequence[str]], None],
+        settled: int,
+    ) -> None:
+        self._target, self._branch, self._known, self._delete = target, branch, known, delete
+        self.settled = settled
+
+    def merge(self, listing: layout.Listing, end: int) -> Iterator[None]:
+        """Merge the ranges before the one that ends at `end`; yield before each that is read."""
+        shipped = [Range(first) for first in listing.ranges if self.settled < first <= end][:-1]
+        listed = shipped + [one for one in listing.merged if self.settled < one.first]
+        group: dict[Range, Extent] = {}
+        covered: list[Range] = []
+        size_bytes = reach = 0
+        for one in sorted(listed, key=lambda one: (one.first, -one.last)):
+            if self._name(one) not in self._known.extents:
+                yield
+            if (extent := self._known.extent(self._target, self._branch, one)) is None:
+                continue
+            if extent.last <= reach and self._is_covered(extent, group):
+                covered.append(one)  # by a merge that was interrupted
+                continue
+            is_large = not one.last and extent.size_bytes >= LARGE_BYTES
+            size_bytes += PART_BYTES if is_large else extent.size_bytes
+            if group and (extent.first != reach + 1 or size_bytes > PART_BYTES):
+                self._known.release(self._replace(group, covered))
+                self.settled, group, covered = reach, {}, []
+                size_bytes = PART_BYTES if is_large else extent.size_bytes
+                yield
+            group[one], reach = extent, extent.last
+        self._replace(_youngest(group), covered)
+
+    def _name(self, one: Range) -> str:
+        return layout.range_name(self._branch, *one)
+
+    @staticmethod
+    def _is_covered(extent: Extent, group: dict[Range, Extent]) -> bool:
+        return any(one.first <= extent.first and extent.last <= one.last for one in group)
+
+    def _replace(self, group: dict[Range, Extent], covered: list[Range]) -> str:
+        """Return the name of the one range that is left of a group."""
+        names, extents = [*map(self._name, group)], [*group.values()]
+        kept, replaced = "".join(names[:1]), [*map(self._name, covered)]
+        if len(names) > 1:
+            content = layout.join_ranges(self._known.content(self._target, one) for one in names)
+            merged = Range(extents[0].first, extents[-1].last)
+            for name in names:
+                self._known.release(name)
+            self._known.create(self._target, self._branch, merged, content)
+            kept, replaced = self._name(merged), replaced + names
+        self._delete(replaced)
+        return kept
+
+
+def _youngest(group: dict[Range, Extent]) -> dict[Range, Extent]:
+    """Return the end of a group that is worth merging."""
+    if len(shipped := [one for one in group if not one.last]) < LEAST_SHIPMENTS:
+        return {}
+    items, size_bytes = [*group.items()], 0
+    at = len(items)
+    while at and (items[at - 1][0] >= shipped[0] or items[at - 1][1].size_bytes <= size_bytes):
+        at -= 1
+        size_bytes += items[at][1].size_bytes
+    return dict(items[at:])

@@ -1,0 +1,97 @@
+"""The one retry policy: repeat a request to an unavailable target until a deadline."""
+
+from __future__ import annotations
+
+import copy
+import operator
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from dengine_sm._backup import targets
+from dengine_sm._backup.protocols import BackupClock
+from dengine_sm._base.signatures import offered
+from dengine_sm.backup import (
+    MAX_DELETED_NAMES,
+    BackupTarget,
+    SupportsBulkDelete,
+    SupportsListFrom,
+    TargetUnavailableError,
+)
+
+T = TypeVar("T")
+
+BRIEF_S = 3.0
+"""The deadline of a writer, which then reports an outage, and of a reader's first request."""
+READ_S = 60.0
+"""The deadline of a reader that has begun, and would lose its work."""
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
+_SINGLE_DELETES = 8
+
+
+class Patient:
+    """A `BackupTarget` with both optional methods, which repeats the requests of another.
+
+    Args:
+        target: any target.
+        clock: tells the time.
+        patience_s: returns for how long a request is repeated.
+        pause: sleeps between two attempts, and may raise.
+    """
+
+    def __init__(
+        self,
+        target: BackupTarget,
+        clock: BackupClock,
+        patience_s: Callable[[], float],
+        pause: Callable[[float], object],
+    ) -> None:
+        self.target, self.name = target, target.name
+        self._clock, self._patience_s, self._pause = clock, patience_s, pause
+        self.can_seek = offered(target, SupportsListFrom) is not None
+        """Whether `list_from` is cheaper than `list`."""
+        is_bulk = offered(target, SupportsBulkDelete) is not None
+        self.most_deletes = MAX_DELETED_NAMES if is_bulk else _SINGLE_DELETES
+        """So many names keep a `delete_many` short."""
+        self._around: Callable[[Callable[[], Any]], Any] = operator.call
+
+    def through(self, around: Callable[[Callable[[], Any]], Any]) -> Patient:
+        """Return a target that hands each request to a function, which may do other work first."""
+        other = copy.copy(self)
+        other._around = around
+        return other
+
+    def _repeat(self, request: Callable[..., T], *arguments: Any) -> T:
+        result: T = self._around(lambda: self._until_deadline(request, *arguments))
+        return result
+
+    def _until_deadline(self, request: Callable[..., T], *arguments: Any) -> T:
+        began_s, pause_s = self._clock.now(), _FIRST_PAUSE_S
+        while True:
+            try:
+                return request(*arguments)
+            except TargetUnavailableError:
+                if self._clock.now() + pause_s > began_s + self._patience_s():
+                    raise
+            self._pause(pause_s)
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+
+    def create(self, name: str, data: bytes) -> None:
+        self._repeat(self.target.create, name, data)
+
+    def read(self, name: str) -> bytes:
+        return self._repeat(self.target.read, name)
+
+    def list(self, prefix: str) -> Sequence[str]:
+        return self._repeat(lambda: [*self.target.list(prefix)])
+
+    def list_from(self, prefix: str, after: str) -> Sequence[str]:
+        return self._repeat(lambda: [*targets.list_from(self.target, prefix, after)])
+
+    def delete(self, name: str) -> None:
+        self._repeat(self.target.delete, name)
+
+    def delete_many(self, names: Sequence[str]) -> None:
+        self._repeat(targets.delete_many, self.target, names)
+
+    def close(self) -> None:
+        self.target.close()
