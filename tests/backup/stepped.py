@@ -176,3 +176,10 @@ def restore(target, data, until=None, branch=None):
         note = takeover_note(source.branch_at(index), index, goes_back=bool(until), is_bumped=False)
         restore_range(log_range, data, "", lambda _: None, note=note)
     return index
+
+
+async def state_of(data):
+    """Return the keys and values with which a node starts on a directory."""
+    config = NodeConfig(NodeSection(data_dir=data), backup=BackupSection("off"))
+    async with NodeBuilder(config).build() as node:
+        return dict((await node.scan()).entries)
