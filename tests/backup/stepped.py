@@ -27,6 +27,10 @@ INTERVAL_S = BackupSection().interval_s
 _METHODS = ("create", "read", "list", "delete", "list_from", "delete_many")
 
 
+class Killed(BaseException):
+    """No handler of the writer catches this."""
+
+
 class PlainTarget:
     """Has only the methods that every target needs, and knows the age of its objects."""
 

@@ -8,7 +8,7 @@ from itertools import count
 from random import Random
 
 import pytest
-from backup.stepped import INTERVAL_S, Backup, MemoryTarget, PlainTarget, restore, state_of
+from backup.stepped import INTERVAL_S, Backup, Killed, MemoryTarget, PlainTarget, restore, state_of
 from support.effort import EFFORT
 
 from dengine_sm._backup import layout, merging
@@ -23,10 +23,6 @@ STEPS = (
     *("ship", "snapshot", "kill_in_merge") * 2,
     *("kill", "outage", "lose_answer", "expire", "lose_object", "wait_days", "take_over", "erase"),
 )
-
-
-class Killed(BaseException):
-    """No handler of the writer catches this."""
 
 
 class Life:

@@ -233,6 +233,20 @@ async def test_a_snapshot_that_reads_back_damaged_covers_nothing(data, target, f
     assert len(listing(target).parts) == 1
 
 
+async def test_the_configured_interval_spaces_the_shipments(data, target, clocks, monkeypatch):
+    def timed(target, branch, blocks):
+        times_s.append(clocks[-1].now())
+        return write_range(target, branch, blocks)
+
+    times_s, write_range = [], layout.write_range
+    monkeypatch.setattr(layout, "write_range", timed)
+    async with node_on(data, target, interval_s="5m") as node:
+        for _ in range(3):
+            await shipped(node)
+
+    assert times_s[2] - times_s[1] >= 300
+
+
 async def test_a_lost_answer_is_resolved(data, target, faults):
     faults.answers_to_lose = 3
     async with node_on(data, target) as node:
