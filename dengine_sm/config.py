@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-from attrs.validators import ge, lt, min_len
+from attrs.validators import ge, instance_of, lt, min_len
 
 from dengine_sm._base import inputs, location_text
 from dengine_sm._base.defaults import DATA_DIR, DefaultFloat, DefaultInt, DefaultText, is_given
@@ -178,6 +178,8 @@ class BackupSection:
     """In an outage, keep up to so much more of the log; beyond that, the backup gets a gap."""
     interval_s: float = attrs.field(default=0.8, validator=_interval, **_WITH_UNIT)
     """The time between two shipments, such as `5s`; a lost disk loses about so much."""
+    auto_restore: bool = attrs.field(default=False, validator=instance_of(bool))
+    """Restore an empty directory and take the backup over; accept no writes once it is lost."""
 
     @property
     def is_off(self) -> bool:

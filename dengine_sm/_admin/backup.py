@@ -1,4 +1,4 @@
-"""Makes a backup of a stopped node; `Node.backup` makes one of a running node."""
+"""The backups of a stopped node; `Node.backup` makes one of a running node."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from typing import Any
 import attrs
 
 from dengine_sm._admin.recover import copy_files, scratch_for
+from dengine_sm._backup.takeover import keep_backup
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
 from dengine_sm._history.shared_log import unopened_log
-from dengine_sm.config import NodeConfig
+from dengine_sm.config import BackupSection, NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded import segment_paths
 from dengine_sm.node import _formats
 from dengine_sm.node._builder import NodeBuilder
-from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.node._internal import core_of
 from dengine_sm.snapshots import (
@@ -75,3 +76,15 @@ def _copy_directory(directory: DataDirectory, target: Path) -> None:
         for folder in folders:
             if folder and folder.is_dir():
                 copy_files(folder, target / folder.name)
+
+
+def keep_backup_of(data_dir: Path, section: BackupSection) -> tuple[str, int]:
+    """Lock a moved directory, and call `keep_backup`."""
+    if section.is_off:
+        raise ConfigError("backup.target: is 'off', so the next start would end the backup")
+    with closing(DataDirectory(data_dir)) as directory:
+        directory.open(require_data=True)
+        try:
+            return keep_backup(data_dir, section.target, directory.reached.index)
+        finally:
+            hand_to_owner(data_dir)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import attrs
 
-from dengine_sm._backup.ownership import NOTE_FILE, Note, takeover_note, write_note
+from dengine_sm._backup.ownership import Note, takeover_note, write_note
 from dengine_sm._backup.reader import DAMAGE, InContinuousBackup
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.points_in_time import Moment
@@ -28,7 +28,7 @@ from dengine_sm.errors import (
     SnapshotCorruptionError,
     StorageError,
 )
-from dengine_sm.files import remove_directory, storage_errors
+from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded import create_log
 from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.snapshots import (
@@ -82,16 +82,7 @@ def filling(data_dir: Path) -> Iterator[tuple[DataDirectory, SnapshotStore]]:
         try:
             yield directory, store
         except BaseException:
-            for name in ("STATE", NOTE_FILE):
-                (data_dir / name).unlink(missing_ok=True)
-            for path in store.paths():
-                remove_directory(path)
-            store.open()
-            with suppress(OSError):  # it is a link or a mount point, or has others' files
-                store.directory.rmdir()
-            for path in data_dir.glob("log-*.new"):
-                with suppress(OSError):
-                    path.rmdir()
+            directory.discard_restored()
             raise
         finally:
             hand_to_owner(data_dir)

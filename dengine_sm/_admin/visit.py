@@ -62,6 +62,7 @@ def visiting_in_place(config: NodeConfig, machine: Any) -> Node:
     remembered = read_note(config.node.data_dir).target
     has_its_secret = HIDDEN in remembered and masked(config.backup.target) == remembered
     backup = config.backup if has_its_secret else attrs.evolve(config.backup, target="")
+    backup = attrs.evolve(backup, auto_restore=False)
     history = HistorySection(max_age_s=math.inf)
     return _visitor(attrs.evolve(config, history=history, backup=backup), machine)
 

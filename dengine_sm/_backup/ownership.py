@@ -16,13 +16,14 @@ import attrs
 from dengine_sm._backup.layout import Branch
 from dengine_sm._base.codec import decode, encode
 from dengine_sm.errors import StorageFormatError
-from dengine_sm.files import read_file, write_file
+from dengine_sm.files import read_file, storage_errors, write_file
 
 NOTE_FILE = ".backup"
 GONE = (
     "the records under branches/ are gone: is a volume not mounted? To begin a new backup, name an "
     "empty target; for the same one, first start with the backup off"
 )
+_IF_MOVED = "if it was moved and replaces that one, stop it, and run 'dengine-sm keep-backup' on it"
 
 
 @attrs.frozen
@@ -43,7 +44,7 @@ class Note:
     """During an outage, when the backup last had all entries."""
     may_take_over: bool = False
     """Whether the directory may open a branch after that of another directory. Only the operator
-    knows that the other one has stopped for good, and says so with `restore --take-over`."""
+    knows that the other one has stopped for good, and says so, as with `restore --take-over`."""
     backup_id: str = ""
     """The backup that it was restored from; empty for any other source."""
     parent: int = 0
@@ -60,6 +61,17 @@ class Note:
     def with_target(self, target: str) -> Note:
         """Return the note for another target, without what it knows of the present one."""
         return attrs.evolve(self, target=target, has_branch=False, refusal="", behind_since_ms=0)
+
+
+def place_of(directory: Path) -> str:
+    """Return the present `Note.place`; device numbers change with a reboot or a mount."""
+    with storage_errors(directory, "open"):
+        return f"{directory.stat().st_ino}-{(directory / 'log').stat().st_ino}"
+
+
+def kind_of(format: str) -> str:
+    """Return the format of a state machine without its version."""
+    return format.rpartition("/")[0]
 
 
 def read_note(directory: Path) -> Note:
@@ -149,7 +161,9 @@ def decide(
         format: of its state machine, once that is open.
     """
     if place not in ("", note.place):
-        return _refuse(f"this is a copy of the directory that is backed up to {note.target}")
+        return _refuse(
+            f"this is a copy of the directory that is backed up to {note.target}; {_IF_MOVED}"
+        )
     if note.refusal:
         return _refuse(note.refusal)
     if seen is None:
@@ -182,7 +196,8 @@ def _for_empty_directory(path: Path, target: str, seen: Seen) -> Decision:
         return _refuse(
             f"{path}: is empty, but {target} has a backup. If its writer has lost its disk and has "
             f"stopped, run: dengine-sm restore {shlex.quote(target)} --target "
-            f"{shlex.quote(str(path))} --take-over\nA new service needs a target of its own"
+            f"{shlex.quote(str(path))} --take-over\nA new service needs a target of its own. For a "
+            "container without a lasting disk, set [backup] auto_restore"
         )
     return Decision(Verdict.BRANCH)
 
@@ -191,16 +206,16 @@ def _for_takeover(note: Note, newest: Branch, end: tuple[int, ...], format: str 
     if not note.may_take_over:
         reason = "another data directory writes this backup"
         if newest.owner.startswith(f"{note.token}-"):
-            reason += "; this one is a copy of it, or was moved to another file system"
+            reason += f"; this one is a copy of it; {_IF_MOVED}"
         return _refuse(reason)
     if note.backup_id not in ("", newest.backup_id):
         return _refuse("this directory was restored from another backup")
     if note.end and end > tuple(note.end):
         return _refuse(
             "the backup has grown since this directory was restored; its writer may be live. To "
-            "take over, stop it, and restore again"
+            "take over, stop it, and restore again, or move the directory again"
         )
-    if format is not None and newest.format.rpartition("/")[0] != format.rpartition("/")[0]:
+    if format is not None and kind_of(newest.format) != kind_of(format):
         return _refuse(f"the backup has the format {newest.format!r}")
     return Decision(Verdict.BRANCH)
 

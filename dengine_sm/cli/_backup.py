@@ -364,3 +364,33 @@ def _destination(source: Target, target: Target, bump_revision: int | None) -> P
             err=True,
         )
     return target.data().path
+
+
+@command(
+    "dengine-sm keep-backup --target /mnt/new/shop",
+    "dengine-sm keep-backup --target node.toml",
+    name="keep-backup",
+)
+@target_option("The moved data directory, or the .toml file of its node.", is_required=True)
+@click.option(
+    "--backup",
+    "where",
+    metavar="DIRECTORY|URL",
+    help="The backup, if it has moved too, or its URL has a secret. Overrides [backup] target.",
+)
+@json_option
+def keep_backup(target: Target, where: str | None, as_json: bool) -> None:
+    """Let a data directory that was moved to another disk or host keep its continuous backup.
+
+    A node takes such a directory for a copy, and refuses to back it up. Stop the nodes of both
+    directories, and run this on the new one; from its next start on, it is the backup's only
+    writer. Exit code 3 if the backup has a commit that the directory does not have.
+    """
+    from dengine_sm._admin.backup import keep_backup_of
+
+    shared = {Kind.LOG: "it has no continuous backup; use: dengine-sm backup FILE --target {0}"}
+    (data := target.require(Kind.DIRECTORY, advice=shared).data()).require_data()
+    name, index = keep_backup_of(data.path, target.config({"backup.target": where}).backup)
+    facts = {"data_dir": as_typed(data.path), "backup": name, "shipped_index": index}
+    text = f"{as_typed(data.path)}: continues the backup {name} after entry {index} when it starts"
+    print_result(as_json, facts, text)

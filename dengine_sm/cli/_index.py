@@ -46,6 +46,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "backup": ("_backup", "Write the data into one file."),
         "verify": ("_backup", "Check every byte of a backup or a data directory."),
         "restore": ("_backup", "Make a data directory of a backup, or of an earlier state."),
+        "keep-backup": ("_backup", "Let a moved data directory keep its continuous backup."),
         "move": ("_move", "Move the data of a directory to a shared log, or back."),
         "recover": ("_run", "Recover a data directory after data loss."),
         "snapshot": ("_client", "Take a snapshot now."),

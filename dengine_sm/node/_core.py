@@ -14,6 +14,7 @@ import os
 import secrets
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any, cast
 
 from dengine_sm._backup.shipper import Shipper, checked_target, is_embedded
@@ -67,9 +68,10 @@ from dengine_sm.log.contract import (
 )
 from dengine_sm.node import _timer
 from dengine_sm.node._applier import Applier
+from dengine_sm.node._auto_restore import Fence, check_setting, restore_if_empty
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._lifecycle import MachineManager
+from dengine_sm.node._lifecycle import MachineManager, check_formats
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._proposer import Proposer
@@ -84,6 +86,7 @@ _FINISH_S = 15.0
 _LAST_SNAPSHOT_S = 120.0
 """How long a stopping node of a cluster waits for its last snapshot."""
 _SETTINGS_S = 60.0
+_DISPLACED_POLL_S = 0.5
 _ANSWER_S = 3.0
 """How long a node waits for the log where an answer is only a convenience."""
 _PROMPT_S = 1.5
@@ -126,7 +129,8 @@ class NodeCore:
         self.shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._polling = offered(self.shared, SupportsHurry)
         self.directory = DataDirectory(config.node.data_dir, is_cache=is_cache(config))
-        checked_target(config, is_embedded(log, self.directory.path))
+        check_setting(config, has_own_log := is_embedded(log, self.directory.path))
+        checked_target(config, has_own_log)
         self._store = SnapshotStore(self.directory.snapshots)
         self._clock_source = clock
         self.cluster_id = 1
@@ -142,7 +146,10 @@ class NodeCore:
         self._loop, self.pid = running_loop(), os.getpid()
         self.clock = LogClock(self._clock_source)
         self.manager = MachineManager(self.source, self.directory, self._store, self.log)
-        self.proposer = Proposer(self.log)
+        self._fence: Fence | None = None
+        if self.config.backup.auto_restore and not (self.is_copy or self.is_visitor):
+            self._fence = Fence(self.log, lambda: self.shipper, self.directory.path)
+        self.proposer = Proposer(cast("CommitLog", self._fence or self.log))
         self.committer: Committer | None = None
         self._runner: TaskRunner | None = None
         self.front: Proposer | Committer = self.proposer
@@ -192,10 +199,15 @@ class NodeCore:
         if is_cache(config):  # it may have been deleted since the configuration was made
             with storage_errors(self.directory.path.parent, "create"):
                 make_private(self.directory.path.parent)
+        if self._fence is not None:
+            check = partial(check_formats, self.source, self.directory.path)
+            await restore_if_empty(config.backup.target, self.directory, self.source.formats, check)
         await self.manager.open_directory(config.node.require_data, self._clock_source.wall_ms())
         await check_log_identity(config, self.log, self.directory, self.known_log)
         if not self.is_copy:
             await self.shipper.open()
+        if self._fence is not None:
+            self._fence.check()
         await self.log.open(self.clock, is_new=self.directory.is_new)
         check_log(type(self.log).__name__, self.log, is_open=True)
         await in_thread(self._store.open)
@@ -243,6 +255,9 @@ class NodeCore:
         if not self.is_visitor:
             self._start_background_work()
         await self.shipper.start(format_of(self.running().machine))
+        if self._fence is not None:
+            self._fence.check()  # it may have been taken over while no node ran here
+            self._spawn(self._stand_down_when_displaced())
         if has_upgraded:
             with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
                 await asyncio.wait_for(self.shipper.flush(), _ANSWER_S)
@@ -265,6 +280,15 @@ class NodeCore:
         self._spawn(self.snapshotter.run())
         if not (self.is_copy and self.manager.evaluates):
             self._spawn(_timer.run_timer(self.applier, self.front.propose_many, self.clock))
+
+    async def _stand_down_when_displaced(self) -> None:
+        """Run no more tasks, and report not ready. After an exit, a restart would take over."""
+        while not self.shipper.is_displaced:  # noqa: ASYNC110 - a thread sets it
+            await asyncio.sleep(_DISPLACED_POLL_S)
+        with suppress(DEngineError):  # a refused append shows in the readiness
+            await self.proposer.propose(b"")
+        if self._runner is not None:
+            await self._runner.finish()
 
     async def _stop_at(self, event: asyncio.Event) -> None:
         await event.wait()

@@ -4,6 +4,7 @@ LOCK           held while a node runs
 CLUSTER_ID     identifies the store, unless its log is shared
 STATE          which state is in use, and how it was left
 MOVED          keeps nodes out; see `_admin/move.py`
+RESTORING/     exists until `[backup] auto_restore` has filled the directory; has its downloads
 STATES         the state directories that a node created; it deletes no others
 .backup        the target of the continuous backup; see `_backup/ownership.py`
 state-<n>/     private to the state machine
@@ -15,12 +16,13 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import attrs
 
+from dengine_sm._backup.ownership import NOTE_FILE
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.platform import boot_id as _boot_id
 from dengine_sm._identity import IDENTITY_FILE as _STATE_ID
@@ -32,15 +34,17 @@ from dengine_sm.files import (
     is_clutter,
     make_directory,
     read_file,
+    remove_directory,
     storage_errors,
     sync_path,
     write_file,
 )
-from dengine_sm.log._embedded import is_unfinished
-from dengine_sm.snapshots import unknown_version
+from dengine_sm.log._embedded import is_unfinished, segment_paths
+from dengine_sm.snapshots import SnapshotStore, unknown_version
 from dengine_sm.storage._descriptors import sync_state
 
 MOVED = "MOVED"
+_RESTORING = "RESTORING"
 DIVERGED = ".diverged"
 """Its dot makes earlier releases ignore it."""
 
@@ -80,7 +84,7 @@ class DataDirectory:
         """Whether the directory held nothing when it was opened."""
         self.is_restored = False
         """Whether `restore` or `recover` has filled it, and no node has started on it since."""
-        self._lock = DirectoryLock(path)
+        self._lock, self._is_locked = DirectoryLock(path), False
         self._record: _Record | None = None
 
     def open(self, require_data: bool, *, ignores_move: bool = False) -> None:
@@ -92,16 +96,74 @@ class DataDirectory:
         """
         with storage_errors(self.path, "open"):
             self.check_required(require_data)
-            make_directory(self.path)
-            with suppress(PermissionError):  # then it was not created by a node that was killed
-                sync_path(self.path.parent)
-            self._lock.acquire()
+            self._create_and_lock()
             if not ignores_move:
                 self.refuse_moved()
             self.is_new = self.is_empty()  # under the lock: another node may have filled it
             has_run = self.states() or (self.path / "CLUSTER_ID").exists()
             self.is_restored = (self.log / "SYNCED").exists() and not has_run
         self._find_state()
+
+    def _create_and_lock(self) -> None:
+        if not self._is_locked:
+            make_directory(self.path)
+            with suppress(PermissionError):  # then it was not created by a node that was killed
+                sync_path(self.path.parent)
+            self._lock.acquire()
+            self._is_locked = True
+
+    def is_unfilled(self) -> bool:
+        """Tell whether it is empty or half restored."""
+        # In this order, a restore that another process begins meanwhile is not taken for data.
+        return self.is_empty() or self._is_half_restored()
+
+    def _is_half_restored(self) -> bool:
+        # Once a node has run here, a directory of that name is the user's.
+        return os.path.isdir(self.path / _RESTORING) and not os.path.exists(
+            self.path / "CLUSTER_ID"
+        )
+
+    def lock_if_unfilled(self) -> bool:
+        """Return `is_unfilled`; if that holds, the directory is locked until `close`."""
+        with storage_errors(self.path, "open"):
+            if not self.is_unfilled():
+                return False
+            self._create_and_lock()
+            return self.is_unfilled()
+
+    @contextmanager
+    def restoring(self) -> Iterator[Path]:
+        """Yield a scratch directory; what the block writes counts only if it ends without error."""
+        marker = self.path / _RESTORING
+        with storage_errors(self.path, "restore"):
+            make_directory(marker)
+            self.discard_restored()
+            remove_directory(scratch := marker / "scratch")
+            scratch.mkdir()
+            try:
+                yield scratch
+            except BaseException:
+                self.discard_restored()
+                sync_path(self.path)
+                remove_directory(marker)
+                raise
+            # This is durable before the first commit, which a repeated restore would discard.
+            remove_directory(marker)
+            sync_path(self.path)
+
+    def discard_restored(self) -> None:
+        """Delete what a restore has written into it; it was empty before."""
+        store = SnapshotStore(self.snapshots)
+        for path in (*segment_paths(self.log), self.log / "SYNCED"):
+            path.unlink(missing_ok=True)
+        for path in (*self.path.glob("log-????????.new"), *store.paths()):
+            remove_directory(path)
+        store.open()
+        with suppress(OSError):  # it is a link or a mount point, or has others' files
+            store.directory.rmdir()
+        for name in ("STATE", NOTE_FILE):
+            (self.path / name).unlink(missing_ok=True)
+        self._record = None
 
     def check_required(self, require_data: bool) -> None:
         """Raise `DataLossError` if it is empty, and must not be."""
@@ -124,7 +186,13 @@ class DataDirectory:
         self._find_state()
 
     def refuse_moved(self) -> None:
-        """Raise `StorageError` if its data was moved to a shared log, or is being moved here."""
+        """Raise `StorageError` if its data was moved to a shared log, or is being put here."""
+        if self._is_half_restored():
+            raise StorageError(
+                f"{self.path}: its restore has not finished. Empty it, or start with its backup "
+                "and [backup] auto_restore",
+                path=self.path,
+            )
         if os.path.exists(self.path / MOVED):
             reason = read_file(self.path / MOVED).decode().partition("\n")[0]
             raise StorageError(f"{self.path}: {reason}", path=self.path)
@@ -167,6 +235,7 @@ class DataDirectory:
     def close(self) -> None:
         """Release the lock."""
         self._lock.release()
+        self._is_locked = False
 
     def cluster_id(self) -> int:
         """Return the id of the store; it gets a new one if the file is missing or damaged."""

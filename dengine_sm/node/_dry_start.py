@@ -30,6 +30,8 @@ def _check_directory(core: NodeCore) -> None:
     path = Path(core.config.node.data_dir).absolute()
     if not os.path.isdir(found := next(filter(os.path.exists, (path, *path.parents)))):
         raise ConfigError(f"node.data_dir: {found} is a file, expected a directory")
+    if core.config.backup.auto_restore and core.directory.is_unfilled():
+        return
     core.directory.check_required(core.config.node.require_data)
     # `run --machine` may put an application on a key-value backend, whose format then differs.
     core.manager.check_directory(has_machine=not core.source.formats()[0].startswith("kv/"))
@@ -41,7 +43,7 @@ def _check_backup(core: NodeCore) -> None:
     if name and not inputs.scheme(name) and core.directory.is_empty():
         if not os.path.isdir(name):
             raise ConfigError(f"backup.target: {name} is no directory, and {path} is empty")
-        if parse(Path(name)).kind is Kind.BACKUP:
+        if parse(Path(name)).kind is Kind.BACKUP and not core.config.backup.auto_restore:
             raise ConfigError(
                 f"backup.target: {name} has a backup, and {path} is empty; restore it"
             )

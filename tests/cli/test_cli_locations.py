@@ -65,6 +65,7 @@ OF_AN_APPLICATION = {
     "verify": AT_REST | BACKUPS,
     f"record {{new}} {SHOP}": AT_REST,
     f"recover {SHOP}": AT_REST,
+    "keep-backup": AT_REST,
     "call sell {code}": WRITABLE,
     "tasks retry {task}": WRITABLE,
     "tasks cancel {task}": WRITABLE,
@@ -185,6 +186,8 @@ def check(words, works, kind):
     result = cli(*words, code=None)
     if words[:2] == ["timers", "retry"] and works:
         assert "is not parked" in result.output or "waiting" in result.output, result.output
+    elif words[0] == "keep-backup" and works:
+        assert "has no continuous backup to keep" in result.stderr, result.output
     elif works:
         assert result.exit_code == 0, (words, result.output)
     elif "in use by another node" in result.stderr:

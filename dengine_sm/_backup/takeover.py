@@ -1,0 +1,201 @@
+"""Makes a data directory the writer of a backup in the place of another directory."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+import attrs
+
+from dengine_sm._backup import layout
+from dengine_sm._backup.layout import Branch
+from dengine_sm._backup.ownership import (
+    Note,
+    kind_of,
+    place_of,
+    read_note,
+    takeover_note,
+    write_note,
+)
+from dengine_sm._backup.protocols import RealClock
+from dengine_sm._backup.reader import ExpiredError, InContinuousBackup
+from dengine_sm._backup.retries import BRIEF_S, READ_S, Patient
+from dengine_sm._backup.targets import open_target
+from dengine_sm._backup.writer import BranchWriter, Source, survey
+from dengine_sm._base import inputs
+from dengine_sm._base.structuring import HIDDEN, masked
+from dengine_sm._format_names import is_built_in
+from dengine_sm.backup import BackupTarget, ObjectExistsError
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.log._embedded import create_log
+from dengine_sm.log._version_entries import first_change
+
+logger = logging.getLogger("dengine_sm.backup")
+
+
+def has_backup(target: BackupTarget) -> bool:
+    """Tell whether a target has any object of a backup; an outage raises."""
+    target = _patient(target, BRIEF_S)
+    return bool(layout.list_branches(target, "branches/") or layout.list_branches(target))
+
+
+def _patient(target: BackupTarget, patience_s: float) -> Patient:
+    return Patient(target, RealClock(), lambda: patience_s, time.sleep)
+
+
+class Takeover:
+    """Fills an empty directory with the newest state of a backup, and opens a branch after it.
+
+    The previous writer may be live, as in a rolling deploy. After each shipment, it looks for the
+    record of the next branch, and gives up if that exists. So the order is:
+
+    1. Read the backup. A failure up to here leaves the previous writer alone.
+    2. Create the next record as a fence. That branch stays empty, and readers skip it.
+    3. Read what was shipped meanwhile. That includes all that the writer has reported as shipped.
+    4. Create the record after the fence, which fails if another takeover has made it its fence.
+
+    Args:
+        target: has a backup.
+        scratch: for downloads.
+        progress: is called between requests, and may raise to end the restore.
+    """
+
+    def __init__(self, target: BackupTarget, scratch: Path, progress: Callable[[], None]) -> None:
+        self._target, self._scratch, self._progress = target, scratch, progress
+        self._backup = InContinuousBackup(target, scratch)
+        self._last = LogId.ZERO
+        """The last entry that was read."""
+        self._first_format = ""
+        """The format before the first entry; empty if it is that of the branch."""
+
+    def run(self, data_dir: Path, formats: Sequence[str], accept: Callable[[str], None]) -> None:
+        """Restore and take over.
+
+        Args:
+            data_dir: empty, and locked; the caller empties it again after an error.
+            formats: those that the state machine reads, its own first.
+            accept: is given the format at the log's first entry, and raises if the node cannot
+                start on that.
+
+        Raises:
+            ExpiredError: the backup has changed so that the restore has to begin again.
+        """
+        name, stored = self._target.name, self._backup.format
+        if kind_of(stored) not in map(kind_of, formats):
+            raise ConfigError(f"{name}: has the format {stored!r}, expected {formats[0]!r}")
+        logger.warning("%s: is empty, so it is restored from %s", data_dir, name)
+        time_ms, fence = self._fetch_snapshot(data_dir / "snapshots"), self._backup.numbers[-1] + 1
+        note = Note(token=secrets.token_hex(16))
+
+        def blocks() -> Iterator[EntryBlock]:
+            yield from self._blocks()
+            accept(self._first_format or stored)
+            self._open_branch(fence, note.owner)
+            earlier, self._backup = self._backup, InContinuousBackup(self._target, self._scratch)
+            if self._backup.branch != earlier.branch:
+                raise ExpiredError(f"{name}: has got a new branch while it was read; try again")
+            yield from self._blocks()
+
+        create_log(data_dir / "log", self._last, (time_ms, 0), blocks())
+        note, index = attrs.evolve(note, place=place_of(data_dir)), self._last.index
+        self._open_branch(fence + 1, note.owner, self._backup.branch_at(index).number)
+        write_note(data_dir, note)
+        text = "%s: is restored up to position %d, and has taken %s over"
+        if stored.startswith("kv/"):
+            text += (
+                ". If later commits were lost, their revisions and fencing tokens are used again"
+            )
+        logger.warning(text, data_dir, index, name)
+
+    def _open_branch(self, number: int, owner: str, parent: int = 0) -> None:
+        self._progress()
+        # The format stays: only a later entry may bring the log to the version of this code.
+        facts = self._backup.branch.backup_id or secrets.token_hex(16), owner, self._backup.format
+        fork = self._last.index if parent else 0
+        branch = Branch(number, *facts, time.time_ns() // 10**6, self._last, parent, fork)
+        try:
+            layout.write_branch(_patient(self._target, READ_S), branch)
+        except ObjectExistsError as exc:
+            text = f"{self._target.name}: another instance is taking it over; try again"
+            raise ExpiredError(text) from exc
+
+    def _fetch_snapshot(self, directory: Path) -> int:
+        """Publish the newest sound snapshot, if there is one, and return its time."""
+        for start in reversed(starts := self._backup.starts()):
+            try:
+                snapshot = self._backup.fetch(start, directory, lambda _: self._progress())
+                break
+            except SnapshotError as exc:
+                if start == starts[0]:
+                    raise
+                logger.warning("trying an older snapshot: %s", exc)
+        if snapshot is None:
+            return 0
+        self._last, self._first_format = snapshot.metadata.last_included, snapshot.metadata.format
+        return self._backup.time_at(start)
+
+    def _blocks(self) -> Iterator[EntryBlock]:
+        is_custom = not is_built_in(self._backup.format)
+        for block in self._backup.blocks(LogId(0, self._last.index)):
+            self._progress()
+            if is_custom and not self._first_format and (change := first_change(block.payloads)):
+                self._first_format = change.old
+            self._last = block.last_id
+            yield block
+
+
+def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
+    """Let a moved directory continue its backup at its next start.
+
+    Args:
+        data_dir: locked.
+        where: the target; empty for the one that the directory remembers.
+        reached: an index that its log has.
+
+    Returns:
+        The target's name, and the position at which the backup ends.
+
+    Raises:
+        ConfigError: the backup is not this directory's, or has commits that are missing here.
+    """
+    note = read_note(data_dir)
+    if not note.target:
+        raise ConfigError(f"{data_dir}: has no continuous backup to keep; nothing was changed")
+    if not where and HIDDEN in note.target:
+        raise ConfigError(f"the secret in {note.target} is not stored; give the URL as --backup")
+    with closing(open_target(where or note.target)) as opened:
+        target = _patient(opened, BRIEF_S)
+        name = masked(inputs.unquote(where or note.target))
+        name = name if inputs.scheme(target.name) else target.name
+
+        if (newest := survey(target, note).newest) is None:
+            raise ConfigError(f"{name}: has no backup; check the path or the URL, or give --backup")
+        token, _, place = newest.owner.partition("-")
+        if token != note.token:
+            _refuse(name, "another data directory writes this backup")
+        # A writer in the original's place compares the end of the backup with the local log.
+        original = Note(name, token, place, has_branch=True)
+        at_gap = partial(_refuse, name, "this directory's log does not reach back to its end")
+        source = Source(data_dir / "log", original, newest.format, reached, at_gap)
+        writer = BranchWriter.open(target, source, None, time.time_ns() // 10**6)
+    new = takeover_note(
+        writer.branch, writer.end, goes_back=False, is_bumped=not writer.is_restorable
+    )
+    place = place_of(data_dir)
+    write_note(data_dir, attrs.evolve(new, target=name, token=token, place=place, has_branch=True))
+    return name, writer.end
+
+
+def _refuse(target: str, reason: str) -> NoReturn:
+    raise ConfigError(
+        f"{target}: {reason}; nothing was changed. To keep the directory's data, start it with an "
+        "empty target; to keep the backup's, restore it with --take-over"
+    )
