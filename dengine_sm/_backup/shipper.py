@@ -16,7 +16,15 @@ from typing import TypeVar
 import attrs
 
 from dengine_sm._backup.layout import list_branches
-from dengine_sm._backup.ownership import Note, Seen, Verdict, decide, read_note, write_note
+from dengine_sm._backup.ownership import (
+    Note,
+    Seen,
+    Verdict,
+    decide,
+    place_of,
+    read_note,
+    write_note,
+)
 from dengine_sm._backup.protocols import BackupClock, RealClock, ShippedNode
 from dengine_sm._backup.retries import BRIEF_S, Patient
 from dengine_sm._backup.rounds import RETRY_S, Rounds
@@ -160,7 +168,7 @@ class Shipper:
                 make_directory(self._log_dir)
             if not self._log_dir.exists():
                 return ""  # the log reports that loss, and how to recover
-            return f"{self._node.data_dir.stat().st_ino}-{self._log_dir.stat().st_ino}"
+            return place_of(self._node.data_dir)
 
     def _opened(self, note: Note) -> BackupTarget:
         if self._target is None:
@@ -207,7 +215,7 @@ class Shipper:
         if (rounds := self._rounds) and not rounds.refusal:
             rounds.format = format
             self._thread = in_daemon(self._run, "dengine-sm-backup")
-            if self._is_first:
+            if self._is_first or self._section.auto_restore:
                 await self._clock.wait(START_S, rounds.first_round)
 
     def _run(self) -> None:
