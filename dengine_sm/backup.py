@@ -5,9 +5,9 @@ The conformance kit tests these clauses:
     TARGET-1: an object of any allowed size outlives its writer, and every reader gets it whole.
     TARGET-2: `create` overwrites nothing.
     TARGET-3: of several concurrent calls of `create` with one name, one succeeds.
-    TARGET-4: `list` returns all names with a prefix, sorted.
+    TARGET-4: `list` returns all names with a prefix, sorted; `list_from` the later ones.
     TARGET-5: no call shows or changes another backup in the same store, whatever its name.
-    TARGET-6: `delete` removes one object, and frees its name.
+    TARGET-6: `delete` removes one object, and frees its name; `delete_many` several.
     TARGET-7: a forked child can use the target, and so can its parent afterwards.
 """
 

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 from dengine_sm._backup import targets
 from dengine_sm._backup.protocols import BackupClock
-from dengine_sm._base.signatures import offered
 from dengine_sm.backup import (
     MAX_DELETED_NAMES,
     BackupTarget,
@@ -47,9 +46,9 @@ class Patient:
     ) -> None:
         self.target, self.name = target, target.name
         self._clock, self._patience_s, self._pause = clock, patience_s, pause
-        self.can_seek = offered(target, SupportsListFrom) is not None
+        self.can_seek = targets.optional(target, SupportsListFrom) is not None
         """Whether `list_from` is cheaper than `list`."""
-        is_bulk = offered(target, SupportsBulkDelete) is not None
+        is_bulk = targets.optional(target, SupportsBulkDelete) is not None
         self.most_deletes = MAX_DELETED_NAMES if is_bulk else _SINGLE_DELETES
         """So many names keep a `delete_many` short."""
         self._around: Callable[[Callable[[], Any]], Any] = operator.call

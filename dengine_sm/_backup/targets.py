@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from contextvars import ContextVar
 from pathlib import Path
+from typing import TypeVar, cast
 from urllib.parse import unquote, urlsplit
 
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._base import inputs
 from dengine_sm._base.location_text import directory_path, expanded
-from dengine_sm._base.signatures import offered
+from dengine_sm._base.signatures import methods_of, mismatches
 from dengine_sm._loader.backup_target import check_strictly, load_target
 from dengine_sm.backup import (
     MAX_DELETED_NAMES,
@@ -26,6 +28,8 @@ from dengine_sm.plugins import (
     find_by_scheme,
     without_secrets,
 )
+
+T = TypeVar("T")
 
 SUPPLIED: ContextVar[Mapping[str, Callable[[], BackupTarget]]] = ContextVar("SUPPLIED")
 """Targets by URL that no plugin registers; the kit gives a node those of a test's fixture."""
@@ -78,16 +82,28 @@ def check_url(where: str) -> None:
         check_strictly(plugin_name(where), target, where)
 
 
+def optional(target: BackupTarget, protocol: Callable[..., T]) -> T | None:
+    """Return a target if it defines the method of an optional protocol itself, and else None.
+
+    A target of 0.4.0 may have that name for another purpose. It may also be a wrapper that changes
+    names and forwards the rest with `__getattr__`, so that the method would bypass it.
+    """
+    [(name, expected)] = methods_of(cast("type", protocol)).items()
+    if inspect.getattr_static(target, name, expected) is expected:
+        return None
+    return None if mismatches(expected, getattr(target, name)) else cast("T", target)
+
+
 def list_from(target: BackupTarget, prefix: str, after: str) -> Sequence[str]:
     """Return the names with a prefix that are greater than `after`, from any target."""
-    if seeking := offered(target, SupportsListFrom):
+    if seeking := optional(target, SupportsListFrom):
         return seeking.list_from(prefix, after)
     return [name for name in target.list(prefix) if name > after]
 
 
 def delete_many(target: BackupTarget, names: Sequence[str]) -> None:
     """Delete objects in any order, from any target."""
-    if bulk := offered(target, SupportsBulkDelete):
+    if bulk := optional(target, SupportsBulkDelete):
         for at in range(0, len(names), MAX_DELETED_NAMES):
             bulk.delete_many(names[at : at + MAX_DELETED_NAMES])
     else:

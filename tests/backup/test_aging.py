@@ -181,19 +181,23 @@ async def test_a_restored_directory_uploads_no_state(backup, restored, goes_back
 
 
 @pytest.mark.slow
-async def test_going_back_keeps_the_history_before_it(restored, tmp_path):
+@pytest.mark.parametrize("abandons_snapshot", [False, True])
+async def test_going_back_keeps_the_history_before_it(restored, abandons_snapshot, tmp_path):
     positions = {}
     async with Backup(tmp_path / "data", target := MemoryTarget()) as backup:
         for value in b"a", b"b", b"c":
             await backup.snapshot()
             positions[value] = await backup.ship(1, value)
+        if abandons_snapshot:
+            await backup.snapshot()
         await backup.ship(1, b"a mistake")
     await asyncio.to_thread(restore, target, tmp_path / "new", positions[b"c"])
 
     async with Backup(tmp_path / "new", target) as new:
         await new.ship(1)
         await new.steps(CHECK_S)
-        assert await restored(target, positions[b"b"]) == (positions[b"b"], b"b")
+        oldest = b"c" if abandons_snapshot else b"b"
+        assert await restored(target, positions[oldest]) == (positions[oldest], oldest)
         await new.snapshot()
         await new.ship(1)
 

@@ -76,10 +76,10 @@ class Life:
 
         def hook(method, name):
             nonlocal left, has_begun
-            if has_begun := has_begun or begins(method, name):
-                if (left := left - 1) == -1:
-                    self.kills[method] += error is Killed
-                    raise error
+            has_begun = has_begun or begins(method, name)
+            if has_begun and (left := left - 1) == -1:
+                self.kills[method] += error is Killed
+                raise error
 
         self.backup.before = self.backup.after = hook
 
@@ -90,7 +90,7 @@ class Life:
 
     async def kill_in_merge(self):
         await self.ship()
-        self.fail_once(Killed, lambda *request: request[0] == "create" and "-" in request[1], 14)
+        self.fail_once(Killed, lambda *request: request == ("list", ""), 20)  # a merge follows
         await self.run(CHECK_S)
 
     async def lose_answer(self):

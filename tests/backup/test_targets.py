@@ -7,14 +7,20 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from backup.stepped import MemoryTarget, PlainTarget
 from support.cli import cli_json
 
 from dengine_sm import plugins
 from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.targets import open_target
+from dengine_sm._backup.targets import delete_many, list_from, open_target
 from dengine_sm._loader import discovery
 from dengine_sm._location import Kind, parse
-from dengine_sm.backup import ObjectExistsError, TargetUnavailableError
+from dengine_sm.backup import (
+    ObjectExistsError,
+    SupportsBulkDelete,
+    SupportsListFrom,
+    TargetUnavailableError,
+)
 from dengine_sm.conformance import BackupTargetTests
 from dengine_sm.errors import (
     BackendNotFoundError,
@@ -79,6 +85,17 @@ class DeletesByPrefix(DirectoryTarget):
             super().delete(one)
 
 
+class ListsFromTheName(DirectoryTarget):
+    def list_from(self, prefix, after):
+        return [name for name in self.list(prefix) if name >= after]
+
+
+class DeletesTheFirstFew(DirectoryTarget):
+    def delete_many(self, names):
+        for name in names[:100]:
+            self.delete(name)
+
+
 class DiesInAChild(DirectoryTarget):
     owner = os.getpid()
 
@@ -95,6 +112,8 @@ BROKEN = {
     ListsUnsorted: "test_list_returns_the_sorted_names_with_a_prefix",
     ListsNeighbours: "test_a_backup_does_not_reach_its_neighbour",
     DeletesByPrefix: "test_delete_removes_one_object",
+    ListsFromTheName: "test_list_returns_the_sorted_names_with_a_prefix",
+    DeletesTheFirstFew: "test_delete_removes_one_object",
     DiesInAChild: "test_a_forked_child_can_use_it",
 }
 
@@ -116,6 +135,46 @@ def target(tmp_path):
     target = open_target(made(tmp_path / "shop"))
     target.create("log/1", b"one")
     return target
+
+
+class InFolder:
+    """Changes the names of another target, and forwards what it does not know."""
+
+    def __init__(self):
+        self._inner = MemoryTarget()
+
+    def __getattr__(self, name):
+        return getattr(self._inner, name)
+
+    def create(self, name, data):
+        self._inner.create(f"shop/{name}", data)
+
+    def list(self, prefix):
+        return [name.removeprefix("shop/") for name in self._inner.list(f"shop/{prefix}")]
+
+    def delete(self, name):
+        self._inner.delete(f"shop/{name}")
+
+
+class HasNamesakes(PlainTarget):
+    def list_from(self, page): ...
+
+    def delete_many(self, bucket, keys): ...
+
+
+class OnlyInherits(PlainTarget, SupportsListFrom, SupportsBulkDelete):
+    pass
+
+
+@pytest.mark.parametrize("kind", [InFolder, HasNamesakes, OnlyInherits])
+def test_an_optional_method_is_used_only_if_the_target_implements_it(kind):
+    target = kind()
+    for name in "abc":
+        target.create(name, b"x")
+
+    delete_many(target, ["c"])
+
+    assert list_from(target, "", "a") == ["b"]
 
 
 def every_call(target):

@@ -5,12 +5,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.targets import check_url, open_target
-from dengine_sm.backup import BackupTarget, ObjectExistsError, TargetUnavailableError
+from dengine_sm._backup.targets import check_url, open_target, optional
+from dengine_sm.backup import (
+    BackupTarget,
+    ObjectExistsError,
+    SupportsBulkDelete,
+    SupportsListFrom,
+    TargetUnavailableError,
+)
 from dengine_sm.conformance._log_store.subject import PLACEHOLDER
 from dengine_sm.conformance._log_store.trial import random_name
 from dengine_sm.errors import ConfigError, StorageError
@@ -30,6 +37,10 @@ class Retrying:
 
     def __init__(self, target: BackupTarget) -> None:
         self.target = target
+        if seeking := optional(target, SupportsListFrom):
+            self.list_from = partial(self._repeat, lambda *at: [*seeking.list_from(*at)])
+        if bulk := optional(target, SupportsBulkDelete):
+            self.delete_many = partial(self._repeat, bulk.delete_many)
 
     def _repeat(self, call: Callable[..., Any], *arguments: Any) -> Any:
         deadline_s, pause_s = time.monotonic() + self.timeout_s, 0.002

@@ -16,8 +16,17 @@ from typing import Any, ClassVar
 
 import pytest
 
+from dengine_sm._backup.targets import optional
 from dengine_sm._loader.backup_target import checked
-from dengine_sm.backup import MAX_OBJECT_BYTES, BackupTarget, ObjectExistsError, ObjectMissingError
+from dengine_sm.backup import (
+    MAX_DELETED_NAMES,
+    MAX_OBJECT_BYTES,
+    BackupTarget,
+    ObjectExistsError,
+    ObjectMissingError,
+    SupportsBulkDelete,
+    SupportsListFrom,
+)
 from dengine_sm.conformance._backup_target.life import check_life
 from dengine_sm.conformance._backup_target.subject import Open, Retrying
 from dengine_sm.conformance._harness.base_trial import BaseTrial, profile_and_seed, refuse_replacing
@@ -146,6 +155,11 @@ class BackupTargetTests(_LifeTests):
         for prefix in "", "log", "log/", "log/1", "log/2", "log/3", "none/", "og":
             expected = sorted(name for name in names if name.startswith(prefix))
             _expect(f"list({prefix!r})", expected, list(target.list(prefix)))
+            if seeking := optional(target, SupportsListFrom):
+                for after in "", "log/1", "log/10", "m":
+                    later = [name for name in expected if name > after]
+                    observed = list(seeking.list_from(prefix, after))
+                    _expect(f"list_from({prefix!r}, {after!r})", later, observed)
 
     def test_a_backup_does_not_reach_its_neighbour(self, opened: Open) -> None:
         target, neighbour = opened("shop"), opened("shop2")
@@ -166,6 +180,11 @@ class BackupTargetTests(_LifeTests):
                 target.read(name)
         _expect("only the deleted object is gone", ["log/10"], list(target.list("")))
         target.create("log/1", b"again")
+        if bulk := optional(target, SupportsBulkDelete):
+            target.create("last", b"x")
+            unused = [f"never/{number}" for number in range(MAX_DELETED_NAMES - 2)]
+            bulk.delete_many(["log/1", *unused, "last"])
+            _expect("delete_many deletes just its objects", ["log/10"], list(target.list("")))
 
     def test_a_forked_child_can_use_it(self, opened: Open) -> None:
         target = opened("shop")
