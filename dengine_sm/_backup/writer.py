@@ -216,6 +216,8 @@ class BranchWriter:
         try:
             branch = self._read_mark().branch
             owner = (branch or layout.read_branch(self._target, self.branch.number)).owner
+        except CorruptionError:
+            return  # another directory's objects would be sound, and the next mark will be
         except ObjectMissingError:
             numbers = layout.list_branches(self._target, "branches/")  # may tell the cause
             if (newest := max(numbers, default=0)) > self.branch.number:

@@ -4,7 +4,7 @@ import asyncio
 from itertools import count
 
 import pytest
-from backup.stepped import Backup, Killed, MemoryTarget, PlainTarget, restore, state_of
+from backup.stepped import Backup, Killed, MemoryTarget, PlainTarget, Watched, restore, state_of
 
 from dengine_sm._backup import layout, merging
 from dengine_sm._backup.schedule import CHECK_S
@@ -202,3 +202,41 @@ async def test_going_back_keeps_the_history_before_it(restored, abandons_snapsho
         await new.ship(1)
 
     assert await restored(target, positions[b"c"]) == (positions[b"c"], b"c")
+
+
+async def test_a_restore_follows_the_ranges_that_are_merged_meanwhile(backup, restored):
+    def merge(method, name):
+        if name == layout.range_name(1, 20) and not backup.listing().merged:
+            backup.step(CHECK_S)
+
+    last = await backup.ship(40)
+
+    assert await restored(Watched(backup.target, merge)) == (last, b"value")
+    assert backup.listing().ranges == [last]
+
+
+async def test_a_purge_erases_the_beginning_of_a_merged_range(backup, restored):
+    await backup.ship(20, b"SECRET")
+    await backup.snapshot()
+    last = await backup.ship(40)
+    await backup.steps(CHECK_S)
+    assert backup.listing().merged == [(1, last - 1)]
+
+    done = backup.schedule.flush(erases=True)
+    await backup.steps(0)
+
+    assert done.result(0) is None
+    assert not any(b"SECRET" in backup.target.read(name) for name in backup.target.list("log/"))
+    assert await restored(backup.target, last - 30) == (last - 30, b"value")
+
+
+async def test_a_damaged_record_and_mark_do_not_stop_the_writer(backup, restored):
+    await backup.ship(2)
+    for name in [*backup.target.list("branches/"), *backup.target.list("ends/")]:
+        backup.target.objects[name] += b"x"
+
+    last = await backup.ship(1)
+    await backup.steps(CHECK_S)
+
+    assert backup.rounds.error is None
+    assert await restored(backup.target) == (last, b"value")

@@ -21,7 +21,8 @@ from dengine_sm.kv import Put, encode_command
 DAY_S = 86400
 STEPS = (
     *("ship", "snapshot", "kill_in_merge") * 2,
-    *("kill", "outage", "lose_answer", "expire", "lose_object", "wait_days", "take_over", "erase"),
+    *("kill", "outage", "lose_answer", "wait_days", "take_over", "erase"),
+    *("expire", "lose_object", "damage"),
 )
 
 
@@ -119,6 +120,14 @@ class Life:
     async def lose_object(self):
         self.target.delete(self.random.choice([*self.target.objects] or [""]))
         self.is_harmed = True
+
+    async def damage(self):
+        """No check reads the objects again, so the operator has to take a snapshot."""
+        await self.settle()
+        name, self.is_harmed = self.random.choice([*self.target.objects]), True
+        print(name)
+        self.target.objects[name] = self.target.objects[name][:-1]
+        await self.snapshot()
 
     async def wait_days(self):
         await self.run(self.random.uniform(1, 6) * DAY_S)
