@@ -11,6 +11,7 @@ import multiprocessing
 import os
 import shutil
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -26,6 +27,8 @@ from dengine_sm.config import BackupSection, NodeSection
 from dengine_sm.kv import Put, encode_command
 
 _WRITE_S, _LAG_S, _IDLE_S = 2.5, 8.0, 10.0
+_MERGING_S = 70.0
+"""Longer than the time between two merges."""
 _ROWS, _BATCH = (100_000, 1_000_000), 1000
 
 
@@ -52,6 +55,26 @@ def _rate(directory: Path, has_backup: bool, round_s: float) -> float:
             notes.execute(Notes.write, (count := count + 1) % 2000)
     _clear(directory)
     return count / taken_s
+
+
+def _share_of_cpu(directory: Path) -> None:
+    """Unlike a rate, this hardly depends on other programs, so one long run is enough."""
+    with connect(Notes, directory / "data", backup=directory / "backup") as notes:
+        notes.execute(Notes.write, 0)
+        [thread] = [one for one in threading.enumerate() if one.name == "dengine-sm-backup"]
+        clock = time.pthread_getcpuclockid(thread.ident or 0)
+        own_s, all_s = time.clock_gettime(clock), time.process_time()
+        count, worst_s, end_s = 0, 0.0, time.monotonic() + _MERGING_S
+        while time.monotonic() < end_s:
+            notes.execute(Notes.write, (count := count + 1) % 2000)
+            if not count % 20:
+                worst_s = max(worst_s, notes.status()["backup"]["lag_s"])
+        share = (time.clock_gettime(clock) - own_s) / (time.process_time() - all_s)
+    print(
+        f"{count / _MERGING_S:,.0f} commands/s for {_MERGING_S:g} s: the backup takes {share:.1%} "
+        f"of the CPU time; worst lag {worst_s:.2f} s"
+    )
+    _clear(directory)
 
 
 async def _lag_and_idle(directory: Path) -> None:
@@ -109,10 +132,12 @@ def _peak_mib(work: Callable[[], None]) -> float:
 
 
 def run(directory: Path, sizes: Sequence[int] = _ROWS, round_s: float = _WRITE_S) -> None:
-    """Print the figures; memory is measured on Linux only."""
+    """Print the figures; CPU time and memory are measured on Linux only."""
     (directory / "backup").mkdir()
     shipping, plain = (partial(_rate, directory, one, round_s) for one in (True, False))
     compare("commands, with a backup", shipping, plain, "no backup")
+    if sys.platform == "linux":
+        _share_of_cpu(directory)
     asyncio.run(_lag_and_idle(directory))
     for rows in sizes if sys.platform == "linux" else ():
         without, with_ = (_peak_mib(partial(_fill, directory, rows, one)) for one in (False, True))
