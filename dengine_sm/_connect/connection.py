@@ -44,7 +44,7 @@ from dengine_sm.application._internal import (
     spans,
 )
 from dengine_sm.application.failures import InvalidCallError
-from dengine_sm.config import HistorySection, NodeConfig
+from dengine_sm.config import BackupSection, HistorySection, NodeConfig
 from dengine_sm.contract import ApplyResult, StateMachine
 from dengine_sm.errors import ClientError, ConfigError
 
@@ -75,7 +75,7 @@ class _Options(TypedDict, total=False):
     host: bool | None
     create: bool
     max_staleness_s: float
-    backup: str | os.PathLike[str] | Literal[False] | None
+    backup: str | os.PathLike[str] | BackupSection | Literal[False] | None
     backend: str | None
     run_tasks: bool | None
 
@@ -101,7 +101,7 @@ def connect(
     host: bool | None = None,
     create: bool = True,
     max_staleness_s: float = 0.0,
-    backup: str | os.PathLike[str] | Literal[False] | None = None,
+    backup: str | os.PathLike[str] | BackupSection | Literal[False] | None = None,
     backend: str | None = None,
     run_tasks: bool | None = None,
 ) -> Connection[Any] | CustomConnection:
@@ -133,6 +133,7 @@ def connect(
             so many seconds, which saves its round trip. Elsewhere, queries are never stale.
         backup: a directory or a URL such as `s3://bucket/shop`, to which the data directory is
             backed up continuously. It remembers that for all its processes, until this is False.
+            A `BackupSection` also has settings, such as `auto_restore`.
         backend: the storage backend of a `Machine`, such as `"sqlite"`. A directory remembers it.
         run_tasks: False runs no tasks while this process hosts, as on a copy of production's data.
 
@@ -185,7 +186,7 @@ def connect_async(
     host: bool | None = None,
     create: bool = True,
     max_staleness_s: float = 0.0,
-    backup: str | os.PathLike[str] | Literal[False] | None = None,
+    backup: str | os.PathLike[str] | BackupSection | Literal[False] | None = None,
     backend: str | None = None,
     run_tasks: bool | None = None,
 ) -> AsyncConnection[Any] | AsyncCustomConnection:

@@ -26,6 +26,7 @@ from dengine_sm._location import Kind, Location, parse
 from dengine_sm._retention import covering
 from dengine_sm._urls import is_cache, located, with_url
 from dengine_sm.config import (
+    BackupSection,
     HistorySection,
     NodeConfig,
     NodeSection,
@@ -88,12 +89,17 @@ class Directory:
 
     def with_backup(self, target: object) -> Directory:
         """Apply this argument of `connect`, or raise `ConfigError`."""
+        section = self.config.backup
+        if isinstance(target, BackupSection):
+            if section != BackupSection():
+                raise ConfigError("backup: the configuration has a [backup] section already")
+            section, target = target, target.target
         if target is not False and not (isinstance(target, str | os.PathLike) and target):
             observed = f"{masked(repr(target)):.80}"
             raise ConfigError(f"backup: expected a directory, a URL or False, observed {observed}")
         if self.config.backup.target:
             raise ConfigError("backup: the configuration has a [backup] target already")
-        config = attrs.evolve(self.config, backup=attrs.evolve(self.config.backup, target=target))
+        config = attrs.evolve(self.config, backup=attrs.evolve(section, target=target))
         config = located(config)
         if name := checked_target(config, self.has_own_log):
             # The working directory may change before this process hosts.

@@ -362,6 +362,19 @@ def test_a_connection_stops_writing_when_another_process_takes_over():
 
 
 @slow
+def test_connect_takes_the_setting_as_its_backup():
+    section = BackupSection("backup", auto_restore=True)
+    for count, data in enumerate(["a/", "b/"], 1):
+        with connect(Shop, data, backup=section) as shop:
+            assert shop.execute(Shop.place, "chair") == count
+
+    with pytest.raises(ConfigError, match="section already"):
+        connect(Shop, file_for("c"), backup=section)
+    with pytest.raises(ConfigError, match="backup: expected a directory"):
+        connect(Shop, "c/", backup=BackupSection(auto_restore=True))
+
+
+@slow
 def test_run_takes_the_setting_from_the_environment():
     variables = {"DENGINE_SM__BACKUP__TARGET": "backup", "DENGINE_SM__BACKUP__AUTO_RESTORE": "true"}
     run = [sys.executable, "-m", "dengine_sm.cli", "run", "--listen", "127.0.0.1:0", "--json"]
