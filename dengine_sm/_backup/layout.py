@@ -106,6 +106,8 @@ class Mark:
     branch: Branch | None = None
     settled: int = 0
     """The ranges up to this index are not merged again."""
+    settings: dict[str, Any] = attrs.field(factory=dict)
+    """What the writer's node tells the next one that restores itself."""
 
 
 class Range(NamedTuple):
@@ -285,9 +287,9 @@ def read_branch(target: BackupTarget, number: int) -> Branch:
     return _branch(decode(read_object(target, branch_name(number))))
 
 
-def write_mark(target: BackupTarget, branch: Branch, index: int, settled: int) -> None:
+def write_mark(target: BackupTarget, branch: int, index: int, mark: Mark) -> None:
     """Create a mark."""
-    write_object(target, end_name(branch.number, index), encode(_fields(Mark(branch, settled))))
+    write_object(target, end_name(branch, index), encode(_fields(mark)))
 
 
 def read_mark(target: BackupTarget, branch: int, index: int) -> Mark:
@@ -295,7 +297,7 @@ def read_mark(target: BackupTarget, branch: int, index: int) -> Mark:
     if not (content := read_object(target, end_name(branch, index))):
         return Mark()
     fields = decode(content)
-    return Mark(_branch(fields["branch"]), fields["settled"])
+    return Mark(_branch(fields["branch"]), fields["settled"], fields["settings"])
 
 
 def write_manifest(target: BackupTarget, branch: int, manifest: Manifest, copy: int = 0) -> None:

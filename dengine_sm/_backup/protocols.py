@@ -35,6 +35,9 @@ class ShippedNode(Protocol):
 
     async def take_snapshot(self) -> PublishedSnapshot: ...
 
+    def settings(self) -> dict[str, Any]:
+        """Return what a node that restores itself from this backup has to know."""
+
     def kept_count(self, starts: Iterable[tuple[float, int]]) -> int:
         """Return how many starts are retained now; see `_retention.kept_count`."""
 

@@ -203,7 +203,7 @@ class Rounds:
 
     def _reopen(self) -> BranchWriter:
         files, last = self._node.data_dir / "log", self._node.log.last_log_id.index
-        source = Source(files, self.note, self.format, last, self._new_start)
+        source = Source(files, self.note, self.format, last, self._new_start, self._node.settings)
         now_ms = int(self._clock.wall() * 1000)
         writer = self.writer = BranchWriter.open(self.target, source, self._branch, now_ms)
         self._branch, self.reached = writer.branch, writer.end

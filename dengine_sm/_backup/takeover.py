@@ -6,14 +6,15 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import attrs
 
 from dengine_sm._backup import layout
+from dengine_sm._backup.catalog import LOST
 from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import (
     Note,
@@ -76,12 +77,35 @@ class Takeover:
         self._first_format = ""
         """The format before the first entry; empty if it is that of the branch."""
 
-    def run(self, data_dir: Path, formats: Sequence[str], accept: Callable[[str], None]) -> None:
+    def check_format(self, formats: Sequence[str]) -> None:
+        """Refuse another application's backup, given the formats that the state machine reads."""
+        if kind_of(stored := self._backup.format) not in map(kind_of, formats):
+            name = self._target.name
+            raise ConfigError(f"{name}: has the format {stored!r}, expected {formats[0]!r}")
+
+    def settings(self) -> dict[str, Any]:
+        """Return those of the last writer that has left a sound mark; none for 0.4.0."""
+        target = _patient(self._target, READ_S)
+        for number, listing in reversed(self._backup.catalog.listings.items()):
+            # A live writer may have replaced the mark that was listed.
+            for _ in range(3 * bool(ends := listing.ends)):
+                with suppress(*LOST):
+                    return layout.read_mark(target, number, ends[-1]).settings
+                found = layout.list_branches(target, f"ends/{number:08}/")
+                ends = found[number].ends if found else ends
+        return {}
+
+    def copy(self, directory: Path) -> None:
+        """Restore into a scratch directory, and leave the writer alone."""
+        time_ms = self._fetch_snapshot(directory / "snapshots")
+        create_log(directory / "log", self._last, (time_ms, 0), self._blocks())
+        self._last, self._first_format = LogId.ZERO, ""
+
+    def run(self, data_dir: Path, accept: Callable[[str], None]) -> None:
         """Restore and take over.
 
         Args:
             data_dir: empty, and locked; the caller empties it again after an error.
-            formats: those that the state machine reads, its own first.
             accept: is given the format at the log's first entry, and raises if the node cannot
                 start on that.
 
@@ -89,8 +113,6 @@ class Takeover:
             ExpiredError: the backup has changed so that the restore has to begin again.
         """
         name, stored = self._target.name, self._backup.format
-        if kind_of(stored) not in map(kind_of, formats):
-            raise ConfigError(f"{name}: has the format {stored!r}, expected {formats[0]!r}")
         logger.warning("%s: is empty, so it is restored from %s", data_dir, name)
         time_ms, fence = self._fetch_snapshot(data_dir / "snapshots"), self._backup.numbers[-1] + 1
         note = Note(token=secrets.token_hex(16))

@@ -11,6 +11,7 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import attrs
 
@@ -93,6 +94,8 @@ class Source:
     last_index: int
     new_start: Callable[[], LogId]
     """Returns the position of a new snapshot, or `ZERO` for a new directory."""
+    settings: Callable[[], dict[str, Any]] = dict
+    """Returns those of a mark."""
 
 
 class BranchWriter:
@@ -103,14 +106,15 @@ class BranchWriter:
     """
 
     def __init__(
-        self, target: Patient, log: Path, branch: Branch, end: LogId, found: Listing
+        self, target: Patient, source: Source, branch: Branch, end: LogId, found: Listing
     ) -> None:
-        self._target, self.log, self.branch = target, log, branch
+        self._target, self.log, self.branch = target, source.log, branch
+        self._settings = source.settings
         self.end = end.index
         """The index of the last entry in the branch."""
         self.snapshot = max(found.snapshots, default=0)
         """The index of the branch's newest snapshot; 0 if it has none."""
-        self._tail = Tail(log, end, has_node=True)
+        self._tail = Tail(self.log, end, has_node=True)
         self._ends, self.settled = found.ends, 0
         if self._ends:
             self.settled = min(self._read_mark().settled, self.end)
@@ -146,14 +150,14 @@ class BranchWriter:
             assert newest is not None
             if not _has_record(target, newest.number):
                 layout.write_branch(target, newest)
-            return cls(target, log, newest, end, found)
+            return cls(target, source, newest, end, found)
         if (start := _shared_entry(target, log, parent, fork)) is None:
             start = source.new_start()
             parent, fork = (0, 0) if start.index <= fork else (parent, fork)
         number, backup_id = (newest.number, newest.backup_id) if newest else (0, "")
         facts = backup_id or secrets.token_hex(16), note.owner, source.format, now_ms
         layout.write_branch(target, branch := Branch(number + 1, *facts, start, parent, fork))
-        return cls(target, log, branch, start, Listing())
+        return cls(target, source, branch, start, Listing())
 
     @property
     def has_start(self) -> bool:
@@ -197,7 +201,8 @@ class BranchWriter:
     def mark(self) -> None:
         """Record where the ranges end; nothing else would show that the newest are missing."""
         if self.end > max(self._ends, default=-1):
-            layout.write_mark(self._target, self.branch, self.end, self.settled)
+            mark = layout.Mark(self.branch, self.settled, self._settings())
+            layout.write_mark(self._target, self.branch.number, self.end, mark)
             self._ends.append(self.end)
 
     def drop_old_marks(self) -> None:

@@ -497,6 +497,7 @@ class Hosting:
         node, servers = self._build(), list[NodeServer]()
         core_of(node).share(self)
         core_of(node).history = self._retention
+        core_of(node).keep_history = self.directory.store_history
         core_of(node).known_log = self._known_log
         core_of(node).is_visitor = self.directory.is_visitor
         feed = Feed(core_of(node)) if self._has_feed else None

@@ -37,7 +37,7 @@ from dengine_sm.config import (
     with_task_switch,
 )
 from dengine_sm.errors import ConfigError, StorageError
-from dengine_sm.files import read_file, write_file
+from dengine_sm.files import read_file, storage_errors, write_file
 from dengine_sm.plugins import Backend, find, installed_spelling
 
 _REPLAYED_BYTES = 16 << 20
@@ -164,6 +164,8 @@ class Directory:
     def store_history(self, history: HistorySection) -> None:
         """Store a retention, so that every host follows it."""
         try:
+            with storage_errors(self.path / _PRIVATE, "create"):
+                (self.path / _PRIVATE).mkdir(mode=0o700, exist_ok=True)
             for name in _RETENTION_FILES:
                 write_file(self.path / _PRIVATE / name, encode(attrs.astuple(history)))
         except StorageError as exc:  # another process may be writing the same

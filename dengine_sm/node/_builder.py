@@ -22,12 +22,14 @@ from dengine_sm._loader.load import (
 from dengine_sm._loader.source import MachineSource, formats_of
 from dengine_sm._urls import located
 from dengine_sm.application import Application, Machine, Part
+from dengine_sm.application._internal import offer_of
 from dengine_sm.config import NodeConfig, with_task_switch
 from dengine_sm.contract import StateMachine
 from dengine_sm.errors import ConfigError
 from dengine_sm.log._header import Applicant
 from dengine_sm.log._optional import SupportsHeader
 from dengine_sm.log.contract import CommitLog
+from dengine_sm.node._internal import core_of
 from dengine_sm.node._node import Node
 
 
@@ -88,7 +90,11 @@ class NodeBuilder:
         source = self.source()
         if (owned := offered(log, SupportsHeader)) is not None:
             owned.open_for(self._applicant(source.sample()))
-        return Node(source, log, self._config, self._clock, shutdown_event=self._shutdown_event)
+        node = Node(source, log, self._config, self._clock, shutdown_event=self._shutdown_event)
+        if self._config.backup.auto_restore and isinstance(sample := source.sample(), Application):
+            version = max(sample.versions)
+            core_of(node).schema = offer_of(sample.versions[version])[version]
+        return node
 
     def _applicant(self, sample: StateMachine) -> Applicant:
         classes = sample.versions if isinstance(sample, Application) else {}

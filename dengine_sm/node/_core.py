@@ -14,7 +14,7 @@ import os
 import secrets
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext, suppress
-from functools import partial
+from pathlib import Path
 from typing import Any, cast
 
 from dengine_sm._backup.shipper import Shipper, checked_target, is_embedded
@@ -23,6 +23,7 @@ from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import Capabilities, is_reproducible
+from dengine_sm._loader.load import checked_log
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_log
 from dengine_sm._urls import is_cache, make_private
@@ -68,10 +69,16 @@ from dengine_sm.log.contract import (
 )
 from dengine_sm.node import _timer
 from dengine_sm.node._applier import Applier
-from dengine_sm.node._auto_restore import Fence, check_setting, restore_if_empty
+from dengine_sm.node._auto_restore import (
+    Fence,
+    check_setting,
+    restore_if_empty,
+    settings_of,
+    trial_config,
+)
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._lifecycle import MachineManager, check_formats
+from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._proposer import Proposer
@@ -119,6 +126,10 @@ class NodeCore:
         """
         self.history: Callable[[], HistorySection] = lambda: config.history
         """Returns what is retained; may be replaced before the start."""
+        self.keep_history: Callable[[HistorySection], None] = lambda history: None
+        """Is given the retention that a restore has found; may be replaced before the start."""
+        self.schema = b""
+        """A digest of the schema of a `Machine`; set before the start."""
         self.known_log = ""
         """The identity of the shared log that this process has used; may be set before a start."""
         self.on_applied: Callable[[EntryBlock], None] | None = None
@@ -170,9 +181,9 @@ class NodeCore:
             on_damage=self.applier.on_damage,
             is_visitor=self.is_visitor,
         )
-        self.shipper = Shipper(
-            self.config.backup, Shipped(self.directory, self.log, self.snapshotter, self.applier)
-        )
+        parts = self.directory, self.log, self.snapshotter, self.applier
+        shipped = Shipped(*parts, lambda: settings_of(self.schema, self.history()))
+        self.shipper = Shipper(self.config.backup, shipped)
         self.snapshotter.purgeable = self.shipper.purgeable
         self._tasks: set[asyncio.Task[Any]] = set()
         self._applying: asyncio.Task[None] | None = None
@@ -200,8 +211,14 @@ class NodeCore:
             with storage_errors(self.directory.path.parent, "create"):
                 make_private(self.directory.path.parent)
         if self._fence is not None:
-            check = partial(check_formats, self.source, self.directory.path)
-            await restore_if_empty(config.backup.target, self.directory, self.source.formats, check)
+            await restore_if_empty(
+                config.backup.target,
+                self.directory,
+                self.source,
+                self.schema,
+                self._try_start,
+                self.keep_history,
+            )
         await self.manager.open_directory(config.node.require_data, self._clock_source.wall_ms())
         await check_log_identity(config, self.log, self.directory, self.known_log)
         if not self.is_copy:
@@ -280,6 +297,14 @@ class NodeCore:
         self._spawn(self.snapshotter.run())
         if not (self.is_copy and self.manager.evaluates):
             self._spawn(_timer.run_timer(self.applier, self.front.propose_many, self.clock))
+
+    async def _try_start(self, data_dir: Path) -> None:
+        config = trial_config(self.config, data_dir)
+        core = NodeCore(
+            self.source, checked_log(config.log.engine, config), config, self._clock_source
+        )
+        await core.start()
+        await core.stop()
 
     async def _stand_down_when_displaced(self) -> None:
         """Run no more tasks, and report not ready. After an exit, a restart would take over."""

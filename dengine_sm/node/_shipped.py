@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._directory import DataDirectory
@@ -13,10 +16,15 @@ class Shipped:
     """Implements `ShippedNode` of `_backup/protocols.py`."""
 
     def __init__(
-        self, directory: DataDirectory, log: CommitLog, snapshotter: Snapshotter, applier: Applier
+        self,
+        directory: DataDirectory,
+        log: CommitLog,
+        snapshotter: Snapshotter,
+        applier: Applier,
+        settings: Callable[[], dict[str, Any]] = dict,
     ) -> None:
         self._directory, self._snapshotter, self._applier = directory, snapshotter, applier
-        self.data_dir, self.log = directory.path, log
+        self.data_dir, self.log, self.settings = directory.path, log, settings
         self.take_snapshot, self.kept_count = snapshotter.take, snapshotter.kept_count
 
     @property

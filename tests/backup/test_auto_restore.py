@@ -20,6 +20,7 @@ from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
 from dengine_sm._backup import layout
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._backup.takeover import Takeover
+from dengine_sm.application import SchemaError
 from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.config import BackupSection, HistorySection, LogSection, NodeSection
 from dengine_sm.errors import (
@@ -372,6 +373,57 @@ def test_connect_takes_the_setting_as_its_backup():
         connect(Shop, file_for("c"), backup=section)
     with pytest.raises(ConfigError, match="backup: expected a directory"):
         connect(Shop, "c/", backup=BackupSection(auto_restore=True))
+
+
+@slow
+def test_a_deploy_that_fails_leaves_the_backup_with_the_old_instance():
+    class Misspelt(Machine, data_name="Shop"):
+        ordres: Table[int, str]
+
+    class Extended(Shop, version=2):
+        visits: int = 0
+
+    with connect(Shop, file_for("old")) as old:
+        old.execute(Shop.place, "chair")
+        until(lambda: not old.status()["backup"]["lag_entries"])
+
+        with pytest.raises(SchemaError, match="orders"), connect(Misspelt, file_for("new")):
+            pass
+
+        assert (branches(), old.execute(Shop.place, "table")) == ([1], 2)
+    with connect(Extended, file_for("new")) as new:
+        assert new.execute(Extended.place, "lamp") == 3
+
+
+@slow
+def test_an_unchanged_schema_is_restored_only_once(monkeypatch):
+    monkeypatch.delattr(Takeover, "copy")
+
+    for count, data in enumerate("abc", 1):
+        with connect(Shop, file_for(data)) as shop:
+            assert shop.execute(Shop.place, "chair") == count
+
+
+@slow
+def test_a_script_without_a_retention_deletes_no_history():
+    def live(data, **options):
+        with connect(Shop, file_for(data), **options) as shop:
+            shop.execute(Shop.place, "chair")
+            newest = max(snapshots(), default=0)
+            cli("snapshot", "--target", f"{data}/")
+            until(lambda: max(snapshots(), default=0) > newest)
+
+    def snapshots():
+        listings = layout.list_branches(DirectoryTarget(Path("backup"))).values()
+        return [index for one in listings for index in one.snapshots]
+
+    live("a", history=HistorySection(max_age_s=86400))
+    for data in "bcd":
+        live(data)
+    assert len(snapshots()) == 4
+
+    live("e", history=HistorySection())
+    assert len(snapshots()) == 2
 
 
 @slow
