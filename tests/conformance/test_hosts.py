@@ -215,7 +215,9 @@ class LetsAResetThrough(Unsynced):
 
 def findings_of(plugin, directory, *steps):
     if issubclass(plugin, Unsynced):
-        trial = StoreTrial(StoreSubject(lambda name: plugin(directory / name)), "quick", directory)
+        # The other profiles sample a native driver's steps, whose number depends on the threads.
+        profile = "deep" if plugin is AppendsInANativeDriver else "quick"
+        trial = StoreTrial(StoreSubject(lambda name: plugin(directory / name)), profile, directory)
         new = partial(StoreLife, trial, True)
     else:
         trial = BaseTrial("standard" if plugin in (NeverSyncs, Walks) else "quick", directory)
