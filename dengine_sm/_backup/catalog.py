@@ -62,8 +62,8 @@ class Catalog:
     ) -> None:
         self._target, self.listings = target, listings
         self._known = {} if known is None else known
-        self.damaged: dict[int, str] = {}
-        """The errors of the records that a repetition has replaced, by branch."""
+        self.damaged: dict[str, str] = {}
+        """The errors of the records and the snapshots that a repetition has replaced, by name."""
 
     def _once(self, name: str, read: Callable[..., T], *arguments: int) -> T:
         if name not in self._known:
@@ -89,7 +89,7 @@ class Catalog:
         except LOST as exc:
             error = exc
         if isinstance(error, CorruptionError):
-            self.damaged[number] = str(error)
+            self.damaged[name] = str(error)
         oldest = None
         for found in self._repetitions(number):
             if found.branch:
@@ -110,14 +110,24 @@ class Catalog:
             with suppress(*LOST):
                 yield read()
 
-    def lineage(self, number: int) -> list[Span]:
-        """Return a branch after its ancestors, back to a gap or to one that has expired."""
+    def lineage(self, number: int, *, is_brief: bool = False) -> list[Span]:
+        """Return a branch after its ancestors, back to a gap or to one that has expired.
+
+        With `is_brief`, it begins with the branch that has the newest whole snapshot.
+        """
         spans = [Span(branch := self.branch(number), self.listings[number], None)]
         with suppress(*LOST):
-            while branch.fork == branch.start.index and branch.parent in self.listings:
+            while branch.continues_parent and branch.parent in self.listings:
+                if is_brief and self.newest_whole(spans[0]) is not None:
+                    break
                 fork, branch = branch.fork, self.branch(branch.parent)
                 spans.insert(0, Span(branch, self.listings[branch.number], fork))
         return spans
+
+    def newest_whole(self, span: Span) -> int | None:
+        """Return the index of the newest whole snapshot that counts in a span."""
+        number = span.branch.number
+        return next((one for one in reversed(span.snapshots) if self.is_whole(number, one)), None)
 
     @cached_property
     def parts(self) -> set[str]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import groupby, islice
+from operator import itemgetter
 
 from dengine_sm._backup import layout
 from dengine_sm._backup.catalog import LOST, Catalog
@@ -17,15 +19,17 @@ def oldest_retained(
     catalog: Catalog, branch: int, kept_count: KeptCount, now_s: float
 ) -> tuple[int, int] | None:
     """Return the branch and the index of a snapshot; None if all history is retained."""
-    starts, limits, size_bytes = [*_snapshots_behind(catalog, branch)], [], 0
-    for start in starts:
-        manifest = catalog.manifest(*start)
-        size_bytes += manifest.size_bytes
-        limits.append((now_s - manifest.created_ms / 1000, size_bytes))
-        size_bytes += manifest.log_bytes
-    # The last one stands for the log before the oldest snapshot.
-    count = kept_count(iter([*limits, (0, size_bytes)]))
-    return starts[count - 1] if count <= len(starts) else None
+
+    def limits() -> Iterator[tuple[float, int]]:
+        size_bytes = 0
+        for start in _snapshots_behind(catalog, branch):
+            manifest = catalog.manifest(*start)
+            size_bytes += manifest.size_bytes
+            yield now_s - manifest.created_ms / 1000, size_bytes
+            size_bytes += manifest.log_bytes
+        yield 0, size_bytes  # stands for the log before the oldest snapshot
+
+    return next(islice(_snapshots_behind(catalog, branch), kept_count(limits()) - 1, None), None)
 
 
 def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]]:
@@ -34,22 +38,27 @@ def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]
     for number in reversed(catalog.listings):
         if number > parent:
             continue
+        follows: Sequence[int] = ()
         for index in reversed(catalog.listings[number].snapshots):
-            if (number < parent or fork is None or index <= fork) and catalog.is_whole(
-                number, index
-            ):
+            counts = number < parent or fork is None or index <= fork
+            if counts and catalog.is_whole(number, index):
                 yield number, index
+                follows = catalog.manifest(number, index).follows or follows
+        if follows:
+            parent, fork = follows
+            continue
         parent, fork = number - 1, None
         with suppress(*LOST):
             if (branch := catalog.branch(number)).parent:
                 parent, fork = branch.parent, branch.fork
 
 
-def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> Iterator[list[str]]:
-    """Yield what a snapshot covers, in groups. In this order, an interruption leaves no gap."""
+def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> list[list[str]]:
+    """Return what a snapshot covers, in groups. In this order, an interruption leaves no gap."""
+    manifests, firsts, later, records = groups = [list[str]() for _ in range(4)]
     for number, found in catalog.listings.items():
         if number > branch:
-            return
+            break
         snapshots, parts = found.snapshots, found.parts
         ranges = sorted([*map(layout.Range, found.ranges), *found.merged])
         if number == branch:
@@ -66,15 +75,33 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> I
                 with suppress(*LOST):  # some may be those of a large range
                     own = layout.parts_of_range(target, branch, begun)
                     parts = [one for one in parts if one[1] not in own]
-        yield [layout.manifest_name(number, at, n) for at in snapshots for n in found.copies[at]]
-        yield [layout.range_name(number, *one) for one in ranges if one.first == 1]
-        later = [layout.range_name(number, *one) for one in ranges if one.first > 1]
-        yield later + [name for _, name in parts]
+        for at in snapshots:
+            manifests += [layout.manifest_name(number, at, copy) for copy in found.copies[at]]
+        firsts += [layout.range_name(number, *one) for one in ranges if one.first == 1]
+        later += [layout.range_name(number, *one) for one in ranges if one.first > 1]
+        later += [name for _, name in parts]
         if number < branch:
-            yield [
-                *(layout.end_name(number, one) for one in found.ends),
-                layout.branch_name(number),
-            ]
+            records += [layout.end_name(number, one) for one in found.ends]
+            records.append(layout.branch_name(number))
+    return groups
+
+
+def orphans(
+    catalog: Catalog, branch: int, end: int, parts_of_range: Callable[[int], Sequence[str]]
+) -> list[str]:
+    """Name the parts of the uploads that were given up, in a branch that has none under way."""
+    listing, names = catalog.listings[branch], list[str]()
+    for index, group in groupby(listing.parts, itemgetter(0)):
+        parts, copies = {name for _, name in group}, listing.copies.get(index, [])
+        # A request for the range after the end may have seemed to fail, and still arrive.
+        if index <= end and len({name.rpartition("/")[0] for name in parts}) > len(copies):
+            with suppress(*LOST):  # then it is not known which are needed
+                for copy in copies:
+                    parts -= {*catalog.manifest(branch, index, copy).parts.names()}
+                names += sorted(
+                    parts - {*(parts_of_range(index) if index in listing.ranges else ())}
+                )
+    return names
 
 
 def replaced_copies(catalog: Catalog, branch: int) -> Iterator[list[str]]:

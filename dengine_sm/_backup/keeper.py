@@ -26,6 +26,9 @@ SNAPSHOT_AGE_S = 5 * 86400
 """The newest state depends on no older object, so a store may delete objects after a week."""
 _MOST_READS = 256
 """A check that would read more ranges asks for a snapshot, which also makes a restore quick."""
+_MOST_BRANCHES, _MOST_INHERITED = 64, 90
+"""After the newest snapshot: the branch numbers, of which a takeover uses two, and the ranges of
+earlier branches, which nobody merges. Each takeover reads them, so more ask for a snapshot."""
 _MOST_WATCHED = 50_000
 
 logger = logging.getLogger("dengine_sm.backup")
@@ -38,6 +41,7 @@ class Health:
     loss: str = ""
     """Why the newest state cannot be restored."""
     wants_snapshot: bool = True
+    """It is overdue: the backup has lost objects, would soon lose some, or is slow to restore."""
 
 
 class Keeper:
@@ -61,6 +65,7 @@ class Keeper:
         self.count = 0
         """How many objects the last check has listed."""
         self._records: dict[str, Any] = {}
+        self._follows: Sequence[int] = ()
         self._watched: set[str] = set()
         """The names that the last check has listed, and that were not deleted from here."""
         self._merger = Merger(target, self._number, rounds.known, self._delete, writer.settled)
@@ -84,12 +89,16 @@ class Keeper:
         found = layout.list_branches(target, layout.manifest_name(self._number, last.index))
         copy = found[self._number].copies[last.index][-1] + 1 if found else 0
         facts = time_ms, int(self._wall() * 1000), snapshot.size_bytes, parts, log_bytes
-        manifest = Manifest(last, metadata.format, *facts, self.branch)
+        manifest = Manifest(last, metadata.format, *facts, self.branch, self._follows)
         self._records.pop(layout.manifest_name(self._number, last.index, copy), None)
         layout.write_manifest(target, self._number, manifest, copy)
 
-    def check(self, writer: BranchWriter) -> Health:
+    def check(self, writer: BranchWriter, is_hurried: Callable[[], bool]) -> Health:
         """List the backup, and find out whether its newest state can be restored.
+
+        Args:
+            writer: of the branch, at present.
+            is_hurried: tells whether to trust the ranges that are not read yet.
 
         Raises:
             OtherWriterError: it has a newer branch.
@@ -106,7 +115,7 @@ class Keeper:
             own.has_record = True
         self._records[layout.branch_name(self._number)] = self.branch
         self._catalog = Catalog(self._target, listings, self._records)
-        return self._health(self._catalog.lineage(self._number))
+        return self._health(self._catalog.lineage(self._number, is_brief=True), is_hurried)
 
     def _notice_vanished(self, names: set[str]) -> None:
         if gone := sorted(one for one in self._watched - names if not one.startswith("ends/")):
@@ -117,27 +126,47 @@ class Keeper:
         for name in self._records.keys() - names:
             del self._records[name]
 
-    def _health(self, spans: list[Span]) -> Health:
-        starts = [(span.branch.number, index) for span in spans for index in span.snapshots]
-        if whole := next((one for one in reversed(starts) if self._catalog.is_whole(*one)), None):
-            index, created_ms = whole[1], self._catalog.manifest(*whole).created_ms
-        elif not spans[0].branch.start.index:
-            index, created_ms = 0, spans[0].branch.time_ms
+    def _health(self, spans: list[Span], is_hurried: Callable[[], bool]) -> Health:
+        first, fork = spans[0].branch, spans[0].fork
+        self._follows = () if fork is None else (first.number, fork)
+        if (index := self._catalog.newest_whole(spans[0])) is not None:
+            created_ms = self._catalog.manifest(first.number, index).created_ms
+        elif not first.start.index:
+            index, created_ms = 0, first.time_ms
         else:
             return Health("it has no whole snapshot")
+        if self._end and self._is_slow_to_read(spans, index):
+            return Health()
         is_old = bool(self._end) and self._wall() - created_ms / 1000 > SNAPSHOT_AGE_S
         wants_snapshot = is_old or index < self._writer.snapshot
-        known, reads = self._rounds.known, 0
+        known, began = self._rounds.known, len(self._rounds.known.extents)
         for span in spans:
             while index < (self._end if span.fork is None else span.fork):
-                count = len(known.extents)
                 if not (last := self._reach(span, index + 1)):
                     name = layout.range_name(span.branch.number, index + 1)
                     return Health(f"the object {name} is missing or damaged")
-                if (reads := reads + len(known.extents) - count) > _MOST_READS:
-                    return Health()
+                if len(known.extents) > began and is_hurried():
+                    return Health("", wants_snapshot)
                 index = last if span.fork is None else min(last, span.fork)
         return Health("", wants_snapshot)
+
+    def _is_slow_to_read(self, spans: list[Span], index: int) -> bool:
+        """Tell from the listing whether too many objects follow the snapshot at an index."""
+        inherited = sum(
+            index < first <= (span.fork or 0)
+            for span in spans[:-1]
+            for first in (*span.listing.ranges, *(one.first for one in span.listing.merged))
+        )
+        unread = sum(
+            layout.range_name(self._number, first) not in self._rounds.known.extents
+            for first in spans[-1].listing.ranges
+            if first > index
+        )
+        return (
+            self._number - spans[0].branch.number > _MOST_BRANCHES
+            or inherited > _MOST_INHERITED
+            or inherited + unread > _MOST_READS
+        )
 
     def _reach(self, span: Span, index: int) -> int:
         """Return the last index of a range with an entry; 0 if there is none."""
@@ -149,6 +178,18 @@ class Keeper:
             if extent and extent.last >= index and self._catalog.parts.issuperset(extent.parts):
                 return extent.last
         return 0
+
+    def delete_orphans(self) -> None:
+        """Delete the parts that the last check has shown without their manifest or range."""
+        self._delete(expiry.orphans(self._catalog, self._number, self._end, self._parts_of_range))
+
+    def _parts_of_range(self, first: int) -> Sequence[str]:
+        if extent := self._rounds.known.extents.get(name := layout.range_name(self._number, first)):
+            return extent.parts
+        if name not in self._records:
+            self._records[name] = layout.parts_of_range(self._target, self._number, first)
+        parts: list[str] = self._records[name]
+        return parts
 
     def merge(self) -> Iterator[None]:
         """Delete what the last check has shown twice, and merge its ranges, in small steps."""

@@ -24,7 +24,7 @@ import re
 import secrets
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
@@ -69,6 +69,11 @@ class Branch:
     """The index up to which the parent's entries are its history. Entries after this index and up
     to `start` were never shipped: that is a gap, and no damage."""
 
+    @property
+    def continues_parent(self) -> bool:
+        """Whether it has a parent, and no gap after that."""
+        return bool(self.parent) and self.fork == self.start.index
+
 
 @attrs.frozen
 class Parts:
@@ -97,6 +102,9 @@ class Manifest:
     log_bytes: int = 0
     """About the size of the log between the previous snapshot and this one."""
     branch: Branch | None = None
+    follows: Sequence[int] = ()
+    """An ancestor and its last index that counts, if the branches between have no whole snapshot.
+    Expiry then need not read their records."""
 
 
 @attrs.frozen

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from dengine_sm._backup import layout
 from dengine_sm._backup.catalog import LOST, Catalog, Span
@@ -36,6 +36,7 @@ T = TypeVar("T")
 DAMAGE = (ObjectMissingError, CorruptionError, SnapshotCorruptionError)
 """The errors that name a missing or damaged object."""
 _RETRIES = 4
+_SHOWN_BRANCHES = 5
 
 logger = logging.getLogger("dengine_sm.backup")
 
@@ -71,9 +72,17 @@ class InContinuousBackup:
         target: the backup.
         scratch: for downloaded snapshots.
         number: the branch; None for the current one.
+        is_brief: leaves out the branches before the newest whole snapshot.
     """
 
-    def __init__(self, target: BackupTarget, scratch: Path, number: int | None = None) -> None:
+    def __init__(
+        self,
+        target: BackupTarget,
+        scratch: Path,
+        number: int | None = None,
+        *,
+        is_brief: bool = False,
+    ) -> None:
         self._target = Patient(target, RealClock(), lambda: BRIEF_S, time.sleep)
         self._fetched, self.name = scratch / "fetched", target.name
         self.report: Callable[[int], object] = lambda _: None
@@ -81,31 +90,45 @@ class InContinuousBackup:
         names = self._target.list("")
         self._target = Patient(target, RealClock(), lambda: READ_S, time.sleep)
         self._downloads = Downloads(self._target, scratch)
+        self.is_brief, self._known = is_brief, dict[str, Any]()
+        self._show(names, number)
+
+    def _show(self, names: Sequence[str], number: int | None) -> None:
         self._listings = layout.by_branch(names)
-        self.catalog = Catalog(self._target, self._listings)
+        self.catalog = Catalog(self._target, self._listings, self._known)
         self.numbers = [*self._listings]
         if not self.numbers:
             raise ConfigError(f"{no_backup(self.name, names)}; check the path or the URL")
         if number is not None and number not in self.numbers:
-            known = ", ".join(map(str, self.numbers))
+            known = _some(self._with_data() or self.numbers)
             raise ConfigError(f"{self.name}: has no branch {number}, only {known}")
         self._spans = self._current() if number is None else self._lineage(number)
         self.branch = self._spans[-1].branch
         self.format = self.branch.format
-        self._snapshots = {index: span for span in self._spans for index in span.snapshots}
+        self._snapshots: dict[int, list[Span]] = {}
+        """The spans that have a snapshot at each index, newest first."""
+        for span in reversed(self._spans):
+            for index in span.snapshots:
+                self._snapshots.setdefault(index, []).append(span)
         self._published: dict[int, PublishedSnapshot | None] = {}
+
+    def refresh(self) -> None:
+        """Show the current branch as it is now; only its own record is read a second time."""
+        self._known.pop(layout.branch_name(self.branch.number), None)
+        self._show(self._target.list(""), None)
 
     def _current(self) -> list[Span]:
         """Skip the branches whose writer stopped before it had shipped anything."""
         for number in reversed(self.numbers[1:]):
-            spans, listing = self._lineage(number), self._listings[number]
-            if listing.reach or spans[-1].least_end > spans[-1].branch.start.index or spans[1:]:
+            last = (spans := self._lineage(number))[-1]
+            has_shipped = last.listing.reach or last.least_end > last.branch.start.index
+            if has_shipped or last.branch.continues_parent:
                 return spans
         return self._lineage(self.numbers[0])
 
     def _lineage(self, number: int) -> list[Span]:
         try:
-            return self.catalog.lineage(number)
+            return self.catalog.lineage(number, is_brief=self.is_brief)
         except ObjectMissingError as exc:
             if layout.list_branches(self._target).get(number) != self._listings[number]:
                 raise self._expired() from exc
@@ -114,9 +137,13 @@ class InContinuousBackup:
     def _expired(self) -> ExpiredError:
         return ExpiredError(f"{self.name}: objects have expired while they were read; try again")
 
+    def _with_data(self) -> list[int]:
+        """Leave out the fences of takeovers, and the branches of writers that were idle."""
+        return [number for number, listing in self._listings.items() if listing.reach]
+
     def other_branches(self) -> str:
-        """Describe which branch is read; return nothing if there is only one."""
-        others = ", ".join(str(one) for one in self.numbers if one != self.branch.number)
+        """Describe which branch is read; return nothing if no other has data."""
+        others = _some([one for one in self._with_data() if one != self.branch.number])
         return others and (
             f"this is branch {self.branch.number}, opened at {shown(self.branch.time_ms)}. The "
             f"backup also has branch {others}; 'verify' and 'restore' take --branch NUMBER"
@@ -125,6 +152,11 @@ class InContinuousBackup:
     def branch_at(self, index: int) -> layout.Branch:
         """Return the branch that has a position."""
         return [one.branch for one in self._spans if one.branch.start.index <= index][-1]
+
+    def parent_at(self, index: int) -> int:
+        """Return the newest branch that adds to the state at the last position."""
+        adding = [one for one in self._spans if one.branch.start.index < index or one.snapshots]
+        return (adding[-1] if adding else self._spans[0]).branch.number
 
     def starts(self) -> list[LogId]:
         """Return the snapshots, after the empty state, apart from those that have begun to expire.
@@ -141,16 +173,17 @@ class InContinuousBackup:
             indexes = [index for index, _ in self._listings[number].parts]
             name = layout.manifest_name(number, max(indexes, default=self.branch.start.index))
             text = f"{self.name}: the object {name} is missing, so branch {number} has no snapshot"
-            text += ". Its first upload may not have finished"
-            if earlier := [one for one in self.numbers if one < number]:
+            text += ". Its first upload may not have finished, or a lifecycle rule has deleted it"
+            earlier = [one for one in self._with_data() if one < first.branch.number]
+            if any(self._listings[one].copies or self._listings[one].holding(1) for one in earlier):
                 text += f"; --branch {earlier[-1]} has an earlier state"
             raise ObjectMissingError(text)
         return [LogId(0, index) for index in indexes]
 
     def _has_expired(self, index: int) -> bool:
-        if span := self._snapshots.get(index):
+        if spans := self._snapshots.get(index):
             with suppress(*LOST):
-                if self.catalog.missing_parts(span.branch.number, index):
+                if all(self.catalog.missing_parts(one.branch.number, index) for one in spans):
                     return True
         later = (one for one in self._spans if one.fork is None or index < one.fork)
         return not next(later).listing.holding(index + 1)
@@ -181,9 +214,10 @@ class InContinuousBackup:
         return starts
 
     def _manifest(self, start: LogId) -> layout.Manifest | None:
-        if (span := self._snapshots.get(start.index)) is None:
-            return None
-        return self.catalog.manifest(span.branch.number, start.index)
+        for span in self._snapshots.get(start.index, ()):
+            with suppress(*LOST):
+                return self.catalog.manifest(span.branch.number, start.index)
+        return None
 
     def time_at(self, start: LogId) -> int:
         """Return the time of a start, or of the entry after it; 0 if those objects are damaged."""
@@ -209,15 +243,22 @@ class InContinuousBackup:
                 report(len(content))
                 yield content
 
-        try:
-            if (manifest := self._manifest(start)) is None:
-                return None
-            return _unpack(layout.PartStream(contents(manifest.parts)), directory)
-        except LOST as exc:
-            self._require_retained(start)
-            raise SnapshotCorruptionError(str(exc)) from exc
-        finally:
-            self._downloads.join()
+        errors: dict[str, Exception] = {}
+        for span in self._snapshots.get(start.index, ()):
+            try:
+                manifest = self.catalog.manifest(span.branch.number, start.index)
+                snapshot = _unpack(layout.PartStream(contents(manifest.parts)), directory)
+            except LOST as exc:
+                self._require_retained(start)
+                errors[layout.manifest_name(span.branch.number, start.index)] = exc
+            else:
+                self.catalog.damaged.update({name: str(exc) for name, exc in errors.items()})
+                return snapshot
+            finally:
+                self._downloads.join()
+        if error := next(iter(errors.values()), None):
+            raise SnapshotCorruptionError(str(error)) from error
+        return None
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after a start."""
@@ -276,9 +317,9 @@ class InContinuousBackup:
 
     def _require_retained(self, start: LogId) -> None:
         """Raise `ExpiredError` if a start is gone; the writer deletes it before what it needs."""
-        if span := self._snapshots.get(start.index):
-            copy = span.listing.copies[start.index][-1]
-            name = layout.manifest_name(span.branch.number, start.index, copy)
+        if spans := self._snapshots.get(start.index):
+            copy = spans[0].listing.copies[start.index][-1]
+            name = layout.manifest_name(spans[0].branch.number, start.index, copy)
             is_gone = name not in self._target.list(name)
         else:
             first = self._spans[0]
@@ -297,6 +338,12 @@ class InContinuousBackup:
                         continue
                 names.add(layout.manifest_name(number, index))
         return sorted(names)
+
+
+def _some(numbers: list[int]) -> str:
+    """List the last few numbers."""
+    text, more = ", ".join(map(str, numbers[-_SHOWN_BRANCHES:])), len(numbers) - _SHOWN_BRANCHES
+    return f"{text}, and {more} more from {numbers[0]} on" if more > 0 else text
 
 
 def _unpack(archive: ByteStream, directory: Path) -> PublishedSnapshot:

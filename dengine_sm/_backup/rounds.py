@@ -110,6 +110,11 @@ class Rounds:
         silence = f"{self.note.target} does not answer" if self.is_silent else None
         return self.refusal or next(iter(self._errors.copy().values()), silence)
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether requests fail or hang; a loss alone is no such outage."""
+        return self.is_silent or self.has_failed("log") or self.has_failed("upkeep")
+
     def has_failed(self, subject: str) -> bool:
         """Tell whether the last `report` on a subject was an error."""
         return subject in self._errors

@@ -26,7 +26,8 @@ _NAMES_PER_CHECK = 20_000
 """A backup with more objects, as one that was never merged, is listed less often in proportion."""
 RETRY_UPKEEP_S = 30.0
 CLOSE_S, BRIEF_CLOSE_S = 10.0, 1.0
-"""How long a close waits for a target that has not failed; and in an outage, or for a snapshot."""
+"""How long a close waits for a target that has not failed; and in an outage, or for upkeep that
+the next run can do as well."""
 _POLL_S = 0.05
 
 
@@ -46,6 +47,13 @@ class Schedule:
         """When a check is due, and when the upkeep may go on after a failure."""
         self._closing_s = math.inf
         """When the node began to close."""
+        self.is_checked = False
+        """Whether a check of this run has ended; all runs may be too short for a later one."""
+        self.is_overdue = False
+        """Whether a check has asked for a snapshot that is not uploaded yet."""
+        self._is_renewing = False
+        """From such a check until the expiry after the upload, which no later run would do."""
+        self._has_shipped_rest = False
 
     def flush(self, erases: bool) -> Future[Exception | None]:
         """Have the next step do a `Shipper.flush`; the result is what has failed, if anything."""
@@ -83,7 +91,8 @@ class Schedule:
         """Ship the log, and then do the upkeep; return what has failed."""
         rounds, may_keep = self._rounds, erases or now >= self._retry_s
         snapshot, index = self._newest()  # read first, so that the round reaches it
-        is_check = may_keep and now >= self._check_due_s and self._closing_s == math.inf
+        is_wanted = self._closing_s == math.inf or self.is_overdue or not self.is_checked
+        is_check = may_keep and now >= self._check_due_s and is_wanted
         try:
             writer = rounds.run(now, is_urgent or index > rounds.reached, is_check)
         except Exception as exc:
@@ -122,7 +131,9 @@ class Schedule:
             target = rounds.target.through(self._request)
             keeper = self._keeper = Keeper(target, rounds, writer, self._clock.wall)
             self._merging, is_check = None, is_check or self._closing_s == math.inf
-        if snapshot:
+        if snapshot and not self.is_checked and writer.is_restorable:
+            self._heal(keeper)  # tells whether a close has to wait for the upload
+        if snapshot and snapshot.metadata.last_included.index > writer.snapshot:
             self._upload(keeper, snapshot)
         if is_check := is_check or snapshot is not None or erased is not None:
             self._heal(keeper)
@@ -132,7 +143,7 @@ class Schedule:
                 self._check_due_s = -math.inf  # merging needs a new listing
             else:
                 self._merging = keeper.merge()
-            self._owes_expiry = False
+            self._owes_expiry = self._is_renewing = False
         if self._merging and not (self._is_flushing or self._closing_s < math.inf):
             for _ in self._merging:
                 if self.wake.is_set() or self._clock.now() >= rounds.due_s:
@@ -161,7 +172,7 @@ class Schedule:
         self._owes_expiry = (
             self._owes_expiry or index > previous or not self._writer(keeper).snapshot
         )
-        self._writer(keeper).snapshot = index
+        self._writer(keeper).snapshot, self.is_overdue = index, False
         self._rounds.run(self._clock.now(), is_urgent=True)
 
     def _heal(self, keeper: Keeper) -> None:
@@ -169,7 +180,9 @@ class Schedule:
         rounds = self._rounds
         for is_first in True, False:
             self._merging = None
-            health = keeper.check(self._writer(keeper))
+            health = keeper.check(self._writer(keeper), self._is_late)
+            self.is_checked, self.is_overdue = True, health.wants_snapshot and is_first
+            self._is_renewing = self._is_renewing or self.is_overdue
             self._check_due_s = self._clock.now() + CHECK_S * max(
                 1, keeper.count / _NAMES_PER_CHECK
             )
@@ -179,8 +192,10 @@ class Schedule:
                 rounds.report("loss", error)
                 if not is_first:
                     raise error
-            elif not (health.wants_snapshot and is_first):
-                break
+            else:
+                keeper.delete_orphans()
+                if not self.is_overdue:
+                    break
             snapshot = self._take_snapshot()
             rounds.run(self._clock.now(), is_urgent=True)
             self._upload(keeper, snapshot)
@@ -198,15 +213,21 @@ class Schedule:
         snapshot = self._node.newest_snapshot
         return snapshot, snapshot.metadata.last_included.index if snapshot else 0
 
+    def _is_late(self) -> bool:
+        return self._clock.now() > self._closing_s + BRIEF_CLOSE_S
+
     def _between_requests(self) -> None:
         """Run the round that has become due; a long upload does not delay the log."""
         rounds, now = self._rounds, self._clock.now()
         rounds.require_wanted()
-        # The next host need not wait for a snapshot, unless a restore depends on it.
-        gives_up = bool(rounds.shipped) and now > self._closing_s + BRIEF_CLOSE_S
-        if gives_up or now >= rounds.due_s:
+        # The next host need not wait for a snapshot, unless it is overdue or a restore needs it.
+        is_late, may_wait = self._is_late(), self.is_checked and not self._is_renewing
+        gives_up = is_late and may_wait and bool(rounds.shipped)
+        is_urgent = gives_up or (is_late and not self._has_shipped_rest)
+        if is_urgent or now >= rounds.due_s:
             with suppress(Exception):  # the round has reported it
-                rounds.run(now, gives_up)
+                rounds.run(now, is_urgent)
+                self._has_shipped_rest = is_late
         if gives_up and rounds.writer and rounds.writer.is_restorable:
             raise Abandoned
 

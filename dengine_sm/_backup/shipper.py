@@ -228,15 +228,28 @@ class Shipper:
         try:
             if rounds and thread:
                 self._schedule.close()
-                await self._clock.wait(BRIEF_CLOSE_S if rounds.error else CLOSE_S, thread)
+                await self._clock.wait(BRIEF_CLOSE_S if rounds.is_failing else CLOSE_S, thread)
                 if (status := self.status()) and status.lag_entries and not rounds.refusal:
                     text = "the node stops with up to %d entries that are not in the backup %s"
                     logger.error(text, status.lag_entries, status.target)
+                self._report_unfinished(rounds)
         finally:
             if rounds:
                 rounds.abandoned.set()
             if self._target is not None:
                 self._target.close()
+
+    def _report_unfinished(self, rounds: Rounds) -> None:
+        schedule = self._schedule
+        if not rounds.refusal and (
+            schedule.is_overdue or not (schedule.is_checked or rounds.error)
+        ):
+            logger.error(
+                "the node stops before %s the backup %s. If that repeats, let the node run for "
+                "longer, or restores get slower, and a lifecycle rule can destroy the backup",
+                "an overdue snapshot is in" if schedule.is_overdue else "it has checked",
+                rounds.note.target,
+            )
 
     async def flush(self, *, erases: bool = False) -> None:
         """Return once the backup has the log; with `erases`, only from the newest snapshot on.

@@ -71,7 +71,7 @@ class Takeover:
 
     def __init__(self, target: BackupTarget, scratch: Path, progress: Callable[[], None]) -> None:
         self._target, self._scratch, self._progress = target, scratch, progress
-        self._backup = InContinuousBackup(target, scratch)
+        self._backup = InContinuousBackup(target, scratch, is_brief=True)
         self._last = LogId.ZERO
         """The last entry that was read."""
         self._first_format = ""
@@ -121,14 +121,15 @@ class Takeover:
             yield from self._blocks()
             accept(self._first_format or stored)
             self._open_branch(fence, note.owner)
-            earlier, self._backup = self._backup, InContinuousBackup(self._target, self._scratch)
-            if self._backup.branch != earlier.branch:
+            earlier = self._backup.branch
+            self._backup.refresh()
+            if self._backup.branch != earlier:
                 raise ExpiredError(f"{name}: has got a new branch while it was read; try again")
             yield from self._blocks()
 
         create_log(data_dir / "log", self._last, (time_ms, 0), blocks())
         note, index = attrs.evolve(note, place=place_of(data_dir)), self._last.index
-        self._open_branch(fence + 1, note.owner, self._backup.branch_at(index).number)
+        self._open_branch(fence + 1, note.owner, self._backup.parent_at(index))
         write_note(data_dir, note)
         text = "%s: is restored up to position %d, and has taken %s over"
         if stored.startswith("kv/"):
@@ -156,6 +157,10 @@ class Takeover:
                 snapshot = self._backup.fetch(start, directory, lambda _: self._progress())
                 break
             except SnapshotError as exc:
+                if self._backup.is_brief:  # an earlier branch may have a sound one
+                    self._backup.is_brief = False
+                    self._backup.refresh()
+                    return self._fetch_snapshot(directory)
                 if start == starts[0]:
                     raise
                 logger.warning("trying an older snapshot: %s", exc)

@@ -162,8 +162,7 @@ class BranchWriter:
     @property
     def has_start(self) -> bool:
         """Whether the branch continues the empty state or its parent, and needs no snapshot."""
-        branch = self.branch
-        return not branch.start.index or bool(branch.parent and branch.fork == branch.start.index)
+        return not self.branch.start.index or self.branch.continues_parent
 
     @property
     def is_restorable(self) -> bool:
