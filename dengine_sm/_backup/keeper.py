@@ -179,9 +179,10 @@ class Keeper:
                 return extent.last
         return 0
 
-    def delete_orphans(self) -> None:
-        """Delete the parts that the last check has shown without their manifest or range."""
+    def delete_leftovers(self) -> None:
+        """Delete the uploads that the last check has shown to be given up or repeated."""
         self._delete(expiry.orphans(self._catalog, self._number, self._end, self._parts_of_range))
+        self._delete_groups(expiry.replaced_copies(self._catalog, self._number))
 
     def _parts_of_range(self, first: int) -> Sequence[str]:
         if extent := self._rounds.known.extents.get(name := layout.range_name(self._number, first)):
@@ -192,9 +193,8 @@ class Keeper:
         return parts
 
     def merge(self) -> Iterator[None]:
-        """Delete what the last check has shown twice, and merge its ranges, in small steps."""
-        self._delete_groups(expiry.replaced_copies(self._catalog, self._number))
-        yield from self._merger.merge(self._catalog.listings[self._number], self._end)
+        """Merge the ranges that the last check has listed, in small steps."""
+        return self._merger.merge(self._catalog.listings[self._number], self._end)
 
     def expire(self, kept_count: expiry.KeptCount) -> bool:
         """Delete all that is older than the retained snapshots; tell whether there was any."""

@@ -193,7 +193,7 @@ class Schedule:
                 if not is_first:
                     raise error
             else:
-                keeper.delete_orphans()
+                keeper.delete_leftovers()
                 if not self.is_overdue:
                     break
             snapshot = self._take_snapshot()

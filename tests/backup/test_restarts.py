@@ -125,6 +125,18 @@ async def test_a_short_life_renews_an_old_snapshot(lives):
         lives.target.clock.advance(SNAPSHOT_AGE_S + 1)
 
 
+async def test_idle_short_lives_on_a_lasting_disk_keep_one_copy_of_their_snapshot(tmp_path):
+    async with Backup(tmp_path / "data", target := MemoryTarget()) as backup:
+        await backup.steps(0)
+        last = await backup.ship(1)
+        for _ in range(3):
+            backup.begin()
+            backup.schedule.close()
+            await backup.steps(SNAPSHOT_AGE_S + 1)
+
+    assert (backup.listing().copies, len(target.list("parts/"))) == ({last: [2]}, 1)
+
+
 @slow
 async def test_the_parts_of_uploads_that_were_given_up_are_deleted(tmp_path, monkeypatch):
     def kill(method, name):
