@@ -427,6 +427,21 @@ def test_a_script_without_a_retention_deletes_no_history():
 
 
 @slow
+def test_containers_go_back_in_time_after_one_start_on_the_restored_directory():
+    with connect(Shop, file_for("a")) as shop:
+        shop.execute(Shop.place, "chair")
+        shop.execute(Shop.place, "mistake")
+    before = cli_json("history", "--command", "place", "--target", "backup")[0]["position"]
+
+    cli("restore", "backup", "--until", before, "--target", "before", "--take-over")
+    with connect(Shop, file_for("before")) as shop:
+        until(lambda: shop.status()["backup"]["shipped_index"])
+
+    with connect(Shop, file_for("b")) as shop:
+        assert shop.query(Shop.count) == 1
+
+
+@slow
 def test_run_takes_the_setting_from_the_environment():
     variables = {"DENGINE_SM__BACKUP__TARGET": "backup", "DENGINE_SM__BACKUP__AUTO_RESTORE": "true"}
     run = [sys.executable, "-m", "dengine_sm.cli", "run", "--listen", "127.0.0.1:0", "--json"]
