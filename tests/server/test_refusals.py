@@ -399,7 +399,16 @@ def commands_with_a_target(group, prefix=""):
 
 
 def test_every_command_that_asks_a_node_has_a_row():
-    ask_no_server = ["run", "recover", "record", "verify", "restore", "move", "cluster seed"]
+    ask_no_server = [
+        "run",
+        "recover",
+        "record",
+        "verify",
+        "restore",
+        "move",
+        "cluster seed",
+        "keep-backup",
+    ]
     rows = [f"{line} " for line in [*COMMANDS, "history", "dashboard", *ask_no_server]]
     names = commands_with_a_target(main)
     assert [name for name in names if not any(row.startswith(f"{name} ") for row in rows)] == []
