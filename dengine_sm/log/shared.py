@@ -315,6 +315,8 @@ class SharedLog:
                         answer = pack_roll_call(self.node_name, is_question=False)
                         await self._store_own("state", answer)
                     if skipped := self._awaited_in_vain():
+                        if self._header:  # the uploader may be of 0.4.0
+                            await self._store_own("state", pack_header(self._header))
                         await self._store_own("state", pack_skipped(self.node_name, skipped))
                 self._outage.succeeded("announce")
             except Exception as exc:  # also a bug of the store, which must not end this loop
@@ -725,11 +727,12 @@ class SharedLog:
         If other nodes take a snapshot at this mark, one of them must hold the same.
         """
         index, checksum = metadata.last_included.index, self._comparable(metadata)
+        # An uploader of 0.4.0 repeats no header, but it waits for this node's checksum.
+        if self._decoder and (reached := self._decoder.marks.get(index)):
+            await self._repeat_header(reached.position, metadata.format)
         told_at = await self._store_own("state", pack_state(self.node_name, index, checksum))
         await self._until(lambda: self._position.sequence >= told_at)
         mark = self._decoder.marks.get(index) if self._decoder else None
-        if mark is not None:  # on every node, because an uploader of 0.4.0 would not do it
-            await self._repeat_header(mark.position, metadata.format)
         # Before a version entry each node uploads: all are about to stop, and some get killed.
         if mark is None or not (mark.uploader == self.node_name or mark.precedes_version):
             return
