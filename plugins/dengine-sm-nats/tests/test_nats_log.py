@@ -98,7 +98,8 @@ async def test_all_nodes_take_the_same_snapshot_and_the_log_is_purged(
             taken = await asyncio.gather(*(node.take_snapshot() for node in nodes[:2]))
             assert all(one.last_included.index >= 50 * (number + 1) for one in taken)
         async with jetstream(server) as js:
-            assert (await js.stream_info(server.stream)).state.messages < 20
+            state = (await js.stream_info(server.stream)).state
+            assert state.first_seq > state.last_seq / 3  # each node may repeat the header
         await nodes[1].propose(put(b"last"))
 
         [late] = await start(stack, server.node(tmp_path, "late"))
