@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.threads import in_daemon
+from dengine_sm._connect.dropped import warn_when_dropped
 from dengine_sm._connect.errors import NotLocalError
 from dengine_sm._connect.opener import Opener
 from dengine_sm.errors import ClientError
@@ -38,6 +39,7 @@ class BaseConnection:
     def __init__(self, opener: Opener, timeout_s: float, probe_s: float) -> None:
         self._opener, self._timeout_s = opener, timeout_s
         self._probe_s = min(probe_s, timeout_s)
+        warn_when_dropped(self, opener.stays_open)
 
     def collector(self) -> Collector:
         """Return a collector of `metrics`, for a registry of `prometheus_client`."""

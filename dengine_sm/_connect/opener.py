@@ -111,6 +111,12 @@ class Opener:
                     _close_at_exit(self.close)
             return self._reader
 
+    def stays_open(self) -> bool:
+        """Tell whether this process has opened something that only `close` releases."""
+        # The reader of a directory has no thread, and is collected with its connection.
+        follows_log = self._reader and self._directory and not self._directory.has_own_log
+        return self._pid == os.getpid() and bool(self._dispatcher or follows_log)
+
     def _notice_fork(self) -> None:
         """Do what the hooks of a fork would have done; uWSGI forks without them."""
         if self._pid != os.getpid():

@@ -1,0 +1,47 @@
+"""Warns of a connection that the program has dropped without closing it.
+
+It is not closed, because the program may rely on its timers, its tasks or its hosting.
+"""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+
+from dengine_sm._base.log_once import warn_once
+
+_GRACE_S = 0.5
+"""A script whose `main` returns drops its connection too, but then exits, which closes it."""
+_TEXT = (
+    "a connection made at %s was dropped while it was open. It keeps its threads and files until "
+    "the process exits; call close(), use a with block, or keep the connection and use it again"
+)
+
+
+def warn_when_dropped(connection: object, stays_open: Callable[[], bool]) -> None:
+    """Log the caller's line, once, if `stays_open` holds after the connection was collected."""
+    weakref.finalize(connection, _note_drop, stays_open, _callers_line()).atexit = False
+
+
+def _callers_line() -> str:
+    frame = inspect.currentframe()
+    while frame and str(frame.f_globals.get("__name__")).startswith("dengine_sm._connect."):
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}" if frame else "an unknown line"
+
+
+def _note_drop(stays_open: Callable[[], bool], line: str) -> None:
+    """Leave the logging to a thread: the garbage collector may have interrupted any code."""
+
+    def warn() -> None:
+        if stays_open():
+            warn_once("dengine_sm.connect", _TEXT, line)
+
+    if stays_open():
+        timer = threading.Timer(_GRACE_S, warn)
+        timer.name, timer.daemon = "dengine_sm dropped", True
+        with suppress(RuntimeError):  # the interpreter is exiting
+            timer.start()

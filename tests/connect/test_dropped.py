@@ -1,0 +1,91 @@
+"""A connection that the program drops without closing it."""
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+import asyncio, gc, os, threading
+from dengine_sm import Machine, command, connect, connect_async
+
+class Shop(Machine):
+    sold: int = 0
+
+    @command
+    def sell(self) -> int:
+        self.sold += 1
+        return self.sold
+
+def settle():
+    gc.collect()
+    for thread in threading.enumerate():
+        if thread.name == "dengine_sm dropped":
+            thread.join()
+"""
+
+
+def run(directory, code):
+    """Return the output of a program, and the source lines that its warnings name."""
+    path = directory / "program.py"
+    path.write_text(PROGRAM + code)
+    done = subprocess.run(
+        [sys.executable, path], cwd=directory, capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode == 0, done.stderr
+    lines, named = path.read_text().splitlines(), []
+    for warning in done.stderr.splitlines():
+        assert "was dropped while it was open" in warning
+        assert "call close()" in warning
+        named.append(lines[int(warning.partition(f"{path}:")[2].split()[0]) - 1].strip())
+    return done.stdout, sorted(named)
+
+
+def test_warns_once_for_each_line_and_keeps_hosting(tmp_path):
+    code = """
+for name in ("a/", "b/"):
+    connect(Shop, name).execute(Shop.sell)
+asyncio.run(connect_async(Shop, "c/").execute(Shop.sell))
+settle()
+with connect(Shop, "a/", host=False) as client:
+    print(client.execute(Shop.sell))
+"""
+    lines = [
+        'asyncio.run(connect_async(Shop, "c/").execute(Shop.sell))',
+        "connect(Shop, name).execute(Shop.sell)",
+    ]
+
+    assert run(tmp_path, code) == ("2\n", lines)
+
+
+def test_is_silent_where_nothing_stays_open(tmp_path):
+    code = """
+import warnings
+from dengine_sm._connect import dropped
+
+connect(Shop, "never/")
+with connect(Shop, "closed/") as closed:
+    closed.execute(Shop.sell)
+del closed
+connect(Shop, "closed/", readonly=True).open()
+kept = connect(Shop, "kept/")
+kept.execute(Shop.sell)
+warnings.simplefilter("ignore", DeprecationWarning)  # of a fork with threads
+if not os.fork():
+    del kept
+    settle()
+    os._exit(0)
+os.wait()
+settle()
+
+def main():
+    print(connect(Shop, "script/").execute(Shop.sell))
+
+dropped._GRACE_S = 60  # however slowly this process exits
+main()
+gc.collect()
+"""
+
+    assert run(tmp_path, code) == ("1\n", [])
