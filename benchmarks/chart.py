@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[1]
 DATA = ROOT / "benchmarks/ratios.csv"
 _PAGES = ("README.md", "docs/benchmarks.md", "docs/howto/choose-a-log.md")
 _HEADINGS = {
+    "tpcc": "Derived from TPC-C",
     "file": "connect on a directory",
     "replicas": "connect on PostgreSQL",
     "services": "A web service",

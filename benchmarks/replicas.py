@@ -153,8 +153,9 @@ def _compare_hosts(root: Path, urls: Sequence[str], round_s: float) -> None:
         compare(title, partial(ask, three, shares), partial(ask, [one], [_CALLERS]), "one host")
 
 
-def run(directory: Path, orders: int = ORDERS, round_s: float = ROUND_S) -> None:
-    """Print the rates of each row; the writes come last, because they add orders."""
+@contextmanager
+def postgres(directory: Path, *names: str) -> Iterator[list[str]]:
+    """Start a server, and yield the URLs of some new databases in it."""
     directory.chmod(0o711)  # under root, the server runs as another user
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
@@ -162,13 +163,17 @@ def run(directory: Path, orders: int = ORDERS, round_s: float = ROUND_S) -> None
     server.create()
     server.start()
     try:
-        names = "calls", "one", "three"
         server.sql(*(f"CREATE DATABASE {name}" for name in names))
-        urls = [urlsplit(server.dsn())._replace(path=name).geturl() for name in names]
-        _compare_calls(directory, urls[0], orders, round_s)
-        _compare_hosts(directory, urls[1:], 4 * round_s)
+        yield [urlsplit(server.dsn())._replace(path=name).geturl() for name in names]
     finally:
         server.stop()
+
+
+def run(directory: Path, orders: int = ORDERS, round_s: float = ROUND_S) -> None:
+    """Print the rates of each row; the writes come last, because they add orders."""
+    with postgres(directory, "calls", "one", "three") as urls:
+        _compare_calls(directory, urls[0], orders, round_s)
+        _compare_hosts(directory, urls[1:], 4 * round_s)
 
 
 def main() -> None:
