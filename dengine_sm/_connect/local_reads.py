@@ -54,6 +54,7 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._internal import SharedRows, machine_of, open_shared_rows
 from dengine_sm.node._reads import contained
+from dengine_sm.node._replica_warnings import ReplicaWarning
 
 if TYPE_CHECKING:
     from dengine_sm._connect.host import Hosting
@@ -61,6 +62,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 REPLICA_BYTES = 64 << 20
+_WARNED_SHARE, _CLEARED_SHARE = 0.75, 0.7
+"""These differ, so that a state whose size wavers does not warn again and again."""
+_REMEDY = (
+    "To keep queries local, move the state to disk: install dengine-sm-sqlite, and pass "
+    'backend="sqlite" to connect in every process'
+)
 _ATTEMPTS = 3
 """The host, or the state that it uses, may change during a query."""
 _RETRY_S = 1.0
@@ -112,6 +119,7 @@ class LocalReader:
         self.running: dict[object, None] = {}
         """The ids of the threads that run a query, and a token for each async query."""
         self._retry_s = 0.0
+        self._warning, self._is_warned = ReplicaWarning(directory.path), False
         self._commit: Future[None] | None = None
         self.is_closed = False
         self._threads = QueryThreads()
@@ -187,13 +195,18 @@ class LocalReader:
         if not isinstance(error, (*_UNREADABLE, ConfigError, PluginError, TooLargeError)):
             raise error
         with self._lock:
+            is_final = isinstance(error, TooLargeError)
             if self._source is source:
                 self.release()
+            elif is_final:  # another thread has given this replica up, or this process hosts now
+                raise NotLocalError
             if attempts and isinstance(error, _UNREADABLE):
                 return
             logger.debug("%s: queries go to the host: %s", self._directory.path, error)
-            is_final = isinstance(error, TooLargeError)
-            self._retry_s = math.inf if is_final else time.monotonic() + _RETRY_S
+            if is_final:
+                self._warn("has outgrown", "Its queries now run")
+            retry_s = math.inf if is_final else time.monotonic() + _RETRY_S
+            self._retry_s = max(self._retry_s, retry_s)
         raise NotLocalError
 
     def _open(self, own: Any) -> None:
@@ -205,6 +218,8 @@ class LocalReader:
             if not own and time.monotonic() < self._retry_s:
                 raise NotLocalError
             self.release()
+            self._retry_s = 0.0  # if this process hosts, it tries a replica again afterwards
+            self._end_warning()
             current = self._choose(own)
             self.invalidate()  # a new source must not show less than the previous one has
             self._source = own, current
@@ -236,8 +251,40 @@ class LocalReader:
             raise ConfigError(f"this process has no shared reader for {backend!r}")
         max_bytes = math.inf if self._is_forced else REPLICA_BYTES
         if self._link is not None:
-            return HostReplica(machine, path, max_bytes, self._link).current
-        return Replica(machine, path, max_bytes, has_node=True).current
+            replica: Replica = HostReplica(machine, path, max_bytes, self._link)
+        else:
+            replica = Replica(machine, path, max_bytes, has_node=True)
+        return replica.current if self._is_forced else partial(self._current_of, replica)
+
+    def _current_of(self, replica: Replica) -> ReadableState:
+        """Return the state of a replica with a limit, and warn if it comes close to that."""
+        state = replica.current()
+        share = replica.size_bytes / REPLICA_BYTES
+        if share < _CLEARED_SHARE if self._is_warned else share >= _WARNED_SHARE:
+            with self._lock:
+                if self._source is None or self._retry_s == math.inf:
+                    return state  # another thread has given the replica up
+                if share < _CLEARED_SHARE:
+                    self._end_warning()
+                elif not self._is_warned:
+                    self._warn(f"fills over {_WARNED_SHARE:.0%} of", "Beyond that, its queries run")
+        return state
+
+    def _warn(self, extent: str, effect: str) -> None:
+        """Warn in the log and in the node's status; the lock is held."""
+        text = (
+            f"the state {extent} the {REPLICA_BYTES / (1 << 20):.3g} MiB of this worker's replica. "
+            f"{effect} in the hosting process: more slowly, and without the caller's context "
+            f"variables. {_REMEDY}"
+        )
+        self._is_warned = True
+        if not self.is_closed:
+            self._warning.show(text)
+        logger.warning("%s: %s", self._directory.path, text)
+
+    def _end_warning(self) -> None:
+        self._is_warned = False
+        self._warning.clear()
 
     def _tail(self, last: LogId) -> LogTail:
         if self._link is not None:
@@ -275,7 +322,9 @@ class LocalReader:
         if self._barriers is not None:
             self._barriers.close()
         self._threads.close()
-        self.release()
+        with self._lock:
+            self.release()
+            self._end_warning()
 
     def next_commit(self) -> Future[None]:
         """Return a future that is done soon after the next commit or the close, or earlier."""

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.scratch import scratch_directory
@@ -101,6 +101,8 @@ class Replica:
         self._lock = threading.RLock()
         self._loaded: _Loaded | None = None
         self._loading: Future[_Loaded] | None = None
+        self.size_bytes = 0
+        """The memory that the state took when `current` last returned it."""
 
     def current(self) -> ApplicationState:
         """Return the state, with every entry that was synced before this call.
@@ -118,6 +120,7 @@ class Replica:
                         for block in tail.read():
                             _finish(application.apply_chunk(block))
                     self._loaded = loaded
+                    self.size_bytes = cast("MemoryEngine", application.state.store).size_bytes
                     return application.state
                 except _RACES as exc:
                     raise_interruption(exc)

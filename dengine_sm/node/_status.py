@@ -17,6 +17,7 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsDivergence, SupportsSyncTimes
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
+from dengine_sm.node._replica_warnings import replica_warnings
 
 
 class _Counted:
@@ -137,11 +138,13 @@ class StatusMethods:
         if self._core.manager.can is None or self._core.manager.can.operations is None:
             return None
         try:
-            return await self._core.reads.run(
+            described = await self._core.reads.run(
                 ReadConsistency.EVENTUAL, lambda can: self._core.operations(can).describe_machine()
             )
         except DEngineError as exc:
             return {"error": str(exc)}
+        warnings = replica_warnings(self._core.directory.path)
+        return {**described, "replica_warnings": warnings} if warnings else described
 
     async def wait_ready(self) -> None:
         """Return when a command that is proposed now can be committed and applied.

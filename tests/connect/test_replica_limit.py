@@ -1,0 +1,116 @@
+"""What a worker does as the state approaches and passes the limit of its replica."""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import threading
+
+import pytest
+from support.etcd import run_etcd
+
+from dengine_sm import Machine, command, connect, query
+from dengine_sm._connect import local_reads
+from dengine_sm.node._replica_warnings import replica_warnings
+
+pytestmark = pytest.mark.slow
+
+
+class Pages(Machine):
+    texts: dict[int, str]
+
+    @command
+    def put(self, number: int, size: int) -> None:
+        self.texts[number] = "x" * size
+
+    @query
+    def thread(self) -> int:
+        return threading.get_ident()
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory):
+    pytest.importorskip("dengine_sm_etcd")
+    with run_etcd(tmp_path_factory.mktemp("etcd")) as server:
+        yield server
+
+
+@pytest.fixture(params=["directory", "url"])
+def where(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(local_reads, "REPLICA_BYTES", 100_000)
+    if request.param == "directory":
+        return tmp_path
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path))
+    return f"etcd://{request.getfixturevalue('etcd')}/{secrets.token_hex(4)}"
+
+
+def is_local(connection):
+    return connection.query(Pages.thread) == threading.get_ident()
+
+
+def shown(connection):
+    return connection.status()["machine"].get("replica_warnings", [])
+
+
+def logged(caplog):
+    warnings = [one.getMessage() for one in caplog.records if one.levelno == logging.WARNING]
+    return [one for one in warnings if "replica" in one]
+
+
+def test_the_log_and_the_status_warn_before_and_after_the_limit(where, caplog):
+    with connect(Pages, where) as host, connect(Pages, where) as worker:
+        host.execute(Pages.put, 1, 50_000)
+        assert is_local(worker) and (logged(caplog), shown(host)) == ([], [])
+
+        host.execute(Pages.put, 2, 30_000)
+        assert is_local(worker) and is_local(worker)
+        for (text,) in logged(caplog), shown(host):
+            assert "fills over 75%" in text and 'backend="sqlite"' in text
+
+        host.execute(Pages.put, 3, 30_000)
+        assert not is_local(worker) and not is_local(worker)
+        for (text,) in logged(caplog)[1:], shown(host):
+            assert "has outgrown" in text and 'backend="sqlite"' in text
+        assert shown(worker)[0].startswith(f"process {os.getpid()}: ")
+
+        worker.close()
+        assert shown(host) == []
+
+
+def test_the_warning_ends_when_the_state_shrinks_or_the_worker_hosts(where):
+    with connect(Pages, where) as host, connect(Pages, where) as worker:
+        host.execute(Pages.put, 1, 80_000)
+        assert is_local(worker) and shown(host)
+        host.execute(Pages.put, 1, 1)
+        assert is_local(worker) and not shown(host)
+
+        host.execute(Pages.put, 1, 200_000)
+        assert not is_local(worker) and shown(host)
+        host.close()
+        worker.execute(Pages.put, 2, 1)
+        assert is_local(worker) and not shown(worker)
+
+
+def test_the_keyword_of_the_warning_makes_queries_local_again(where, caplog):
+    with connect(Pages, where) as host, connect(Pages, where) as worker:
+        host.once("first").execute(Pages.put, 1, 200_000)
+        assert not is_local(worker)
+        # One worker restarts while the other still runs, as in a rolling restart.
+        worker.close()
+        with connect(Pages, where, backend="sqlite") as first:
+            first.execute(Pages.put, 2, 1)
+            host.close()
+            with connect(Pages, where, backend="sqlite") as second:
+                second.execute(Pages.put, 3, 1)
+
+                assert is_local(first) and is_local(second)
+                assert "sqlite" in first.status()["backend"]
+                assert (len(logged(caplog)), shown(first)) == (1, [])
+
+
+def test_the_warning_of_a_dead_process_is_removed(tmp_path):
+    (tmp_path / ".connect").mkdir()
+    (left := tmp_path / ".connect" / "replica-1-00").write_text("process 1: too large")
+
+    assert (replica_warnings(tmp_path), left.exists()) == ([], False)
