@@ -10,6 +10,7 @@ Nothing is written to disk, so a cache may be deleted, and a purge has no furthe
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -19,6 +20,7 @@ from typing import Any
 
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.command_socket import Answer, CommandServer
+from dengine_sm._connect.key_rows import KeyRows
 from dengine_sm.application._internal import complete_rows
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.entries import EntryBlock
@@ -155,10 +157,16 @@ def _size_of(block: EntryBlock) -> int:
 
 
 def _parts_of(machine: Any, max_bytes: float) -> list[bytes] | None:
-    """Return the rows of an application as encoded maps; None if they exceed a size."""
+    """Return the rows of an application as encoded maps; None if they exceed a size.
+
+    A replica with a limit gets no idempotency keys.
+    """
+    keys = None if max_bytes == math.inf else KeyRows()
     parts, rows, size_bytes = list[bytes](), dict[bytes, bytes](), 0
     with closing(machine.state.view()) as view, machine.state.errors("read"):
         for key, row in complete_rows(view):
+            if keys and keys.has(key, row):
+                continue
             rows[key] = row
             if (size_bytes := size_bytes + len(key) + len(row)) > max_bytes:
                 return None

@@ -20,6 +20,7 @@ from dengine_sm._base.signals import raise_interruption
 from dengine_sm._connect.errors import TooLargeError
 from dengine_sm._connect.follower_view import LogTail
 from dengine_sm._connect.host_link import HostLink, HostTail
+from dengine_sm._connect.key_rows import KeyRows
 from dengine_sm._connect.target import Directory
 from dengine_sm._history import source as past
 from dengine_sm._history.open import open_source
@@ -46,12 +47,14 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class _LimitedEngine(MemoryEngine):
+    """If it has a limit, it stores no idempotency keys, so that they take none of its memory."""
+
     def __init__(self, directory: Path, max_bytes: float) -> None:
         super().__init__(directory)
-        self._max_bytes = max_bytes
+        self._max_bytes, self._keys = max_bytes, KeyRows()
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
-        super().write(rows)
+        super().write(rows if self._max_bytes == math.inf else self._keys.omitted_from(rows))
         if self.size_bytes > self._max_bytes:
             raise TooLargeError(f"the state has more than {self._max_bytes} bytes")
 
@@ -71,8 +74,6 @@ def replayed(
         if name and not application.reads(name):
             expected = application.snapshot_format
             raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
-    if snapshot and snapshot.size_bytes > max_bytes:
-        raise TooLargeError(f"the snapshot has {snapshot.size_bytes} bytes")
     application.state.is_private = True
     application.start()
     replay(application, snapshot, blocks)

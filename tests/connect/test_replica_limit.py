@@ -24,6 +24,14 @@ class Pages(Machine):
     def put(self, number: int, size: int) -> None:
         self.texts[number] = "x" * size
 
+    @command
+    def echo(self, size: int) -> str:
+        return "x" * size
+
+    @query
+    def sizes(self) -> list[int]:
+        return [*map(len, self.texts.values())]
+
     @query
     def thread(self) -> int:
         return threading.get_ident()
@@ -107,6 +115,29 @@ def test_the_keyword_of_the_warning_makes_queries_local_again(where, caplog):
                 assert is_local(first) and is_local(second)
                 assert "sqlite" in first.status()["backend"]
                 assert (len(logged(caplog)), shown(first)) == (1, [])
+
+
+@pytest.mark.parametrize("source", ["following", "log", "snapshot"])
+def test_idempotency_keys_take_no_room_in_a_replica(where, source, caplog):
+    with connect(Pages, where) as host, connect(Pages, where) as worker:
+        if source == "following":
+            assert is_local(worker)
+        for number in range(10):
+            host.once(f"key {number}").execute(Pages.echo, 30_000)
+            host.once(f"put {number}").execute(Pages.put, number, number)
+        if source == "snapshot":
+            dispatcher = host._dispatcher()
+            dispatcher.run(dispatcher.hosting.node.take_snapshot())
+
+        assert is_local(worker) and worker.query(Pages.sizes) == [*range(10)]
+        assert worker._local().run(lambda state: state.store.size_bytes) < 20_000
+        assert logged(caplog) == []
+
+        # The worker takes over with the node's state, which has all keys.
+        host.execute(Pages.put, 3, 7)
+        host.close()
+        worker.once("put 3").execute(Pages.put, 3, 3)
+        assert worker.query(Pages.sizes)[3] == 7
 
 
 def test_the_warning_of_a_dead_process_is_removed(tmp_path):
