@@ -1,16 +1,20 @@
-"""A fast transport for commands: a blocking caller writes to the host's socket from its own thread.
+"""A fast transport for calls: a blocking caller writes to the host's socket from its own thread.
 
     request   size of the command, the command
     answer    size of the value, an outcome from `Answer`, the value
 
 A connection carries one command at a time, and makes one attempt. Numbering commands and resending
 them is the job of the caller's `Session`. The socket of `feed.py` has the same framing.
+
+A query has the highest bit of its size set. To a host of 0.3.0 or 0.4.0 that is a request above
+`MOST_BYTES`, so it hangs up, and never takes a query for a command.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 from enum import IntEnum
 from struct import Struct
 from typing import cast
@@ -20,10 +24,12 @@ from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
 from dengine_sm.rpc import _unix
+from dengine_sm.server._calls import run_query
 
 MOST_BYTES = 256 << 20
 """The largest message on the private sockets; a `Client` accepts the same size."""
 _SIZE, _HEAD = Struct(">I"), Struct(">IB")
+_QUERY_BIT = 1 << 31
 _CHUNK_BYTES = 1 << 16
 _NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
 """Suppresses SIGPIPE, in case the program dies of it. Not every platform has this flag."""
@@ -46,11 +52,14 @@ class CommandClient:
         if connection is not None:
             connection.close()
 
-    def send(self, command: bytes, timeout_s: float | None = None) -> ApplyResult | None:
+    def send(
+        self, command: bytes, timeout_s: float | None = None, *, is_query: bool = False
+    ) -> ApplyResult | None:
         """Run a command; return None if it has certainly not run.
 
         That includes the cases that there is no host, or one of 0.2.0, which has no such socket.
-        A `timeout_s` replaces the timeout of the present connection.
+        A `timeout_s` replaces the timeout of the present connection. A query that has no result
+        for any reason but the connection also returns None.
 
         Raises:
             ProposalOutcomeUnknown: the command was sent, and no result has arrived.
@@ -66,7 +75,8 @@ class CommandClient:
                 connection.settimeout(self._timeout_s)
             if timeout_s is not None:
                 connection.settimeout(timeout_s)
-            connection.sendall(_SIZE.pack(len(command)) + command, _NO_SIGNAL)
+            head = _SIZE.pack(len(command) | _QUERY_BIT * is_query)
+            connection.sendall(head + command, _NO_SIGNAL)
             is_sent = True
             data = _read(connection, b"", _HEAD.size)
             size, outcome = _HEAD.unpack_from(data)
@@ -108,6 +118,7 @@ class CommandServer(asyncio.Protocol):
 
     def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
         self._node, self._transports, self._data = node, transports, bytearray()
+        self._query: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -115,17 +126,35 @@ class CommandServer(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transports.discard(self._transport)
+        if self._query is not None:  # its caller has given up
+            self._query.cancel()
 
     def data_received(self, data: bytes) -> None:
         self._data += data
         if len(self._data) < _SIZE.size:
             return
-        (size,) = _SIZE.unpack_from(self._data)
+        is_query, size = divmod(_SIZE.unpack_from(self._data)[0], _QUERY_BIT)
         if size > MOST_BYTES:
             self._transport.abort()
         elif len(self._data) >= _SIZE.size + size:
             command, self._data = bytes(memoryview(self._data)[_SIZE.size :]), bytearray()
-            self._run(command)
+            if is_query:
+                self._query = asyncio.create_task(self._run_query(command))
+            else:
+                self._run(command)
+
+    async def _run_query(self, query: bytes) -> None:
+        outcome, value = Answer.NOT_RUN, None
+        try:
+            # The caller repeats a query without a result over gRPC, which has the errors' codes.
+            with suppress(Exception):
+                result = await run_query(self._node, query)
+                if len(result.value or b"") < MOST_BYTES:
+                    outcome = Answer.APPLIED if result.succeeded else Answer.REJECTED
+                    value = result.value
+        finally:
+            self._query = None
+            self._write(outcome, value)
 
     def _run(self, command: bytes) -> None:
         try:

@@ -1,4 +1,4 @@
-"""An open connection: its background thread, and the choice of a transport for each command."""
+"""An open connection: its background thread, and the choice of a transport for each call."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from dengine_sm._base.codec import encode
 from dengine_sm._base.loop_thread import LoopThread, too_late
 from dengine_sm._connect.causes import add_cause
 from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm._connect.fingerprint import CodeFingerprint
 from dengine_sm._connect.local_reads import LocalReader
-from dengine_sm._connect.router import FINISH_S, Router, failure
+from dengine_sm._connect.router import FINISH_S, Decode, Router, failure
 from dengine_sm.client._client import send_keyed
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
@@ -26,7 +27,7 @@ _SOCKETS = 32
 
 
 class Dispatcher(LoopThread):
-    """Runs a router in a background thread, and sends blocking commands past it where it can.
+    """Runs a router in a background thread, and sends blocking calls past it where it can.
 
     Args:
         router: not started.
@@ -41,6 +42,8 @@ class Dispatcher(LoopThread):
         self._sockets = [CommandClient(path, router.timeout_s) for _ in range(_SOCKETS) if path]
         self._idle = [*self._sockets]
         self._is_closing = False
+        self._takes_queries: tuple[CodeFingerprint | None, bool] = None, False
+        """The host that got the last query, and whether queries to it use the command socket."""
         self.start()
         self.call_soon(router.start)
 
@@ -88,6 +91,45 @@ class Dispatcher(LoopThread):
         finally:
             if socket is not None:
                 self._idle.append(socket)
+
+    def query(self, query: bytes, decode: Decode, schema_error: Exception | None) -> ApplyResult:
+        """Do what `Router.query` does, for a caller that blocks."""
+        router, began_s = self.router, time.monotonic()
+        if schema_error is None and (result := self._try_query(query)) is not None:
+            return result
+        if (spent_s := time.monotonic() - began_s) >= router.timeout_s:
+            add_cause(error := too_late(router.timeout_s, False), self._directory)
+            raise error
+        work = router.query(query, decode, schema_error, spent_s)
+        return self.run(work, router.timeout_s, False, began_s)
+
+    def _try_query(self, query: bytes) -> ApplyResult | None:
+        """Ask a host with the same code over the command socket; None leaves it to the router."""
+        hosting = self.hosting
+        # The router sends the first query, because it tells the election that there are any.
+        if hosting is None or not hosting.forwards_queries or self._is_closing:
+            return None
+        own, (known, takes_queries) = hosting.own, self._takes_queries
+        if (host := own.host) is not known:
+            takes_queries = host is not None and not own.has_other_code
+            self._takes_queries = host, takes_queries
+        if not takes_queries:
+            return None
+        try:
+            socket = self._idle.pop()
+        except IndexError:
+            return None
+        try:
+            result = socket.send(query, is_query=True)
+        except ProposalOutcomeUnknown as exc:
+            if not isinstance(exc.__cause__, TimeoutError):  # it has stopped, or is of 0.4.0
+                self._takes_queries = host, False
+            return None
+        finally:
+            if self._is_closing:  # `close` may have given up waiting for this socket
+                socket.close()
+            self._idle.append(socket)
+        return result if hosting.own.host is host else None  # a successor may have other code
 
     def _try_socket(
         self, socket: CommandClient, fields: list[Any], key: str, suffix: bytes, began_s: float

@@ -162,9 +162,9 @@ class Router:
         )
 
     async def query(
-        self, query: bytes, decode: Decode, schema_error: Exception | None
+        self, query: bytes, decode: Decode, schema_error: Exception | None, spent_s: float = 0.0
     ) -> ApplyResult:
-        """Have the node run a query."""
+        """Have the node run a query; an earlier attempt has used `spent_s` of the timeout."""
 
         async def ask(node: Node | None) -> ApplyResult:
             if node is None:
@@ -176,7 +176,7 @@ class Router:
             except DEngineError as exc:
                 raise as_from_server(exc, writes=False) from exc
 
-        return await self._retry(ask)
+        return await self._retry(ask, spent_s=spent_s)
 
     async def _forward(
         self,
@@ -235,9 +235,10 @@ class Router:
         *,
         may_repeat: bool = True,
         is_known: bool = True,
+        spent_s: float = 0.0,
     ) -> T:
         """Try until the timeout; `attempt` gets the node if this process hosts it."""
-        backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, timeout_s=self.timeout_s)
+        backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, timeout_s=self.timeout_s - spent_s)
         self._calls += 1
         try:
             while not self._is_closing:

@@ -1,0 +1,168 @@
+"""Queries that a blocking caller sends to the hosting process over the command socket."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from releases.processes import Release
+from support.polling import until
+from support.site import site, source
+
+from dengine_sm import ClientError, CommandFailed, connect
+from dengine_sm._connect import router
+from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm.application import result_of
+from dengine_sm.errors import ProposalOutcomeUnknown
+
+pytestmark = pytest.mark.slow
+
+SITE = site(more="import os, threading")
+NAMES = vars(sys.modules[SITE.__module__])
+HOST = """
+import dengine_sm, sys
+from forwarded import Site
+with dengine_sm.connect(Site, sys.argv[1]):
+    print(flush=True)
+    sys.stdin.read()
+"""
+
+
+def send(connection, query):
+    return connection._dispatcher().query(query, id, None)
+
+
+def show(connection, code):
+    call = connection._machine.show
+    return result_of(
+        call, send(connection, call.to_bytes((code,), {})), connection._machine.versions
+    )
+
+
+@pytest.fixture
+def over_grpc(monkeypatch):
+    sent, query_encoded = [], router.query_encoded
+
+    def counted(client, query):
+        sent.append(query)
+        return query_encoded(client, query)
+
+    monkeypatch.setattr(router, "query_encoded", counted)
+    return sent
+
+
+@pytest.fixture
+def host(tmp_path):
+    with connect(SITE, tmp_path) as connection:
+        yield connection
+
+
+@pytest.fixture
+def gate():
+    NAMES["gate"] = gate = threading.Event()
+    yield gate
+    gate.set()
+
+
+def test_only_the_first_query_uses_grpc(host, tmp_path, over_grpc):
+    with connect(SITE, tmp_path, local_queries=False) as worker:
+        for number in range(3):
+            host.execute(SITE.do, f"self.users[{number}] = User('ann')")
+            assert show(worker, "len(self.users)") == str(number + 1)
+        with pytest.raises(CommandFailed, match="KeyError"):
+            show(worker, "self.users[9]")
+
+    assert len(over_grpc) == 1
+
+
+def test_a_refused_query_raises_the_same_error_on_both_ways(host, tmp_path):
+    with connect(SITE, tmp_path, local_queries=False) as worker:
+        errors, index = [], host.status()["commit_index"]
+        for _ in range(2):
+            with pytest.raises(ClientError) as raised:
+                send(worker, b"\xffnot a query")
+            errors.append((type(raised.value), raised.value.code, str(raised.value)))
+
+        assert errors[0] == errors[1] and host.status()["commit_index"] == index
+
+
+def test_a_slow_query_times_out_once_and_its_answer_reaches_no_other(
+    host, tmp_path, gate, over_grpc
+):
+    with connect(SITE, tmp_path, local_queries=False, timeout_s=1) as worker:
+        show(worker, "0")
+        with pytest.raises(ClientError, match="no result within 1 s") as raised:
+            show(worker, "gate.wait(60)")
+        gate.set()
+
+        assert (raised.value.code, raised.value.outcome_known) == ("DEADLINE_EXCEEDED", True)
+        assert (show(worker, "2"), len(over_grpc)) == ("2", 1)
+
+
+def test_a_host_with_other_code_is_asked_through_the_router(host, tmp_path, over_grpc):
+    host.execute(SITE.do, "0")
+    with connect(site(more="EDITED = 1"), tmp_path, local_queries=False) as worker:
+        assert [show(worker, "1") for _ in range(3)] == ["1"] * 3
+
+    assert len(over_grpc) == 3
+
+
+@pytest.fixture
+def shared(tmp_path, monkeypatch):
+    """A class in a file, so that another process has the same code."""
+    (tmp_path / "forwarded.py").write_text(source(more="import os, threading"))
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("forwarded").Site
+    del sys.modules["forwarded"]
+
+
+def start_host(tmp_path, *paths):
+    environ = os.environ | {"PYTHONPATH": os.pathsep.join([*map(str, paths), *sys.path])}
+    process = subprocess.Popen(
+        [sys.executable, "-c", HOST, tmp_path / "data"],
+        env=environ,
+        cwd=tmp_path,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+    assert process.stdout.readline()
+    return process
+
+
+def test_a_query_outlasts_the_death_of_its_host(tmp_path, shared, over_grpc):
+    began = tmp_path / "began"
+    with (
+        start_host(tmp_path) as process,
+        connect(shared, tmp_path / "data", local_queries=False) as worker,
+        ThreadPoolExecutor() as pool,
+    ):
+        assert show(worker, "os.getpid()") == str(process.pid)
+        hang = f"os.mkdir({str(began)!r}) or threading.Event().wait()"
+        answer = pool.submit(show, worker, f"{hang} if os.getpid() == {process.pid} else 7")
+        until(began.exists)
+        sent = len(over_grpc)
+        process.kill()
+
+        assert (answer.result(), sent) == ("7", 1)
+
+
+@pytest.mark.parametrize("commit", ["601bf51", "117e0d6"])
+def test_the_host_of_a_release_takes_no_query_for_a_command(tmp_path, shared, commit):
+    Release.from_history(tmp_path / "release", commit)
+    with (
+        start_host(tmp_path, tmp_path / "release"),
+        connect(shared, tmp_path / "data", local_queries=False) as worker,
+    ):
+        index = worker.status()["commit_index"]
+        client = CommandClient(str(worker._dispatcher().hosting.directory.command_socket), 30)
+        with pytest.raises(ProposalOutcomeUnknown):
+            client.send(shared.do.to_bytes(("self.users[1] = User('ann')",), {}), is_query=True)
+
+        assert [show(worker, "len(self.users)") for _ in range(3)] == ["0"] * 3
+        assert not worker._dispatcher().hosting.own.has_other_code
+        assert worker.status()["commit_index"] == index
