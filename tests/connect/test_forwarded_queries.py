@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from releases.processes import Release
+from support.applications import IMPORTS
 from support.polling import until
 from support.site import site, source
 
@@ -115,7 +116,7 @@ def test_a_host_with_other_code_is_asked_through_the_router(host, tmp_path, over
 @pytest.fixture
 def shared(tmp_path, monkeypatch):
     """A class in a file, so that another process has the same code."""
-    (tmp_path / "forwarded.py").write_text(source(more="import os, threading"))
+    (tmp_path / "forwarded.py").write_text(IMPORTS + source(more="import os, threading"))
     monkeypatch.syspath_prepend(tmp_path)
     yield importlib.import_module("forwarded").Site
     del sys.modules["forwarded"]
