@@ -2,8 +2,8 @@
 
 The identity map decodes a mutable value once per call, and returns the same object for each later
 read. When the outermost command ends, the map is flushed: each tracked value is encoded again, and
-stored if its row differs. A flat value, whose parts cannot change, is encoded only if it no longer
-holds the same objects.
+stored if its row differs. A flat value, whose parts cannot change, is first compared with the
+objects that it held, which usually tells without encoding it.
 """
 
 from __future__ import annotations
@@ -61,8 +61,11 @@ class Tracked:
     def has_changed(self) -> bool:
         """Tell whether the value differs from its row, which may be of an earlier schema."""
         contents = self.column.contents
-        if contents and self.contents is not None and contents.are_same(self.value, self.contents):
-            return False
+        if contents and self.contents is not None:
+            if contents.are_same(self.value, self.contents):
+                return False
+            if contents.differ(self.value, self.contents):
+                return True
         row = self.column.pack(self.value)
         return row != self.row and row != self.column.pack(self.column.unpack(self.row))
 

@@ -64,6 +64,8 @@ class Order:
     """Whether a sort key, or a part of one, may be None."""
     _plain: frozenset[type] = attrs.field(init=False, eq=False, repr=False)
     """The classes of the lookups that need neither a conversion nor a check."""
+    _has_plain_tuples: bool = attrs.field(init=False, eq=False, repr=False)
+    """Whether a tuple of integers and text is stored as it is given."""
 
     @_plain.default
     def _plain_classes(self) -> frozenset[type]:
@@ -71,6 +73,10 @@ class Order:
             return frozenset()
         types = [*chain(*self.types)]
         return _PLAIN.intersection(chain(*(one.classes for one in types))) if types else _PLAIN
+
+    @_has_plain_tuples.default
+    def _stores_tuples_as_given(self) -> bool:
+        return self.is_compound and self.own is None and not any(self.enums)
 
     @classmethod
     def named(cls, name: str, is_unique: bool) -> Order:
@@ -112,6 +118,8 @@ class Order:
     def _keys(self, parts: list[Any]) -> Keys:
         if not self.is_compound and type(parts[0]) in _PLAIN:
             return {sort_key(parts[0]): self.is_unique}
+        if self.is_compound and _PLAIN.issuperset(map(type, parts)):
+            return {sort_key(tuple(parts)): self.is_unique}
         rows: Iterable[Sequence[Any]] = [parts]
         if not _SEVERAL.isdisjoint(map(type, parts)):
             rows = product(*(one if type(one) in _SEVERAL else [one] for one in parts))
@@ -141,6 +149,8 @@ class Order:
     def key(self, given: Any) -> bytes:
         """Return the sort key of a row's key, or of a lookup that may be of any kind."""
         if type(given) in self._plain:
+            return sort_key(given)
+        if self._has_plain_tuples and type(given) is tuple and _PLAIN.issuperset(map(type, given)):
             return sort_key(given)
         return self._as_stored(self._own_key(given))
 

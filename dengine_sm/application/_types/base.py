@@ -45,6 +45,18 @@ class Contents:
     """Lists the objects in a value, or returns None if that would not show every change."""
     are_same: Callable[[Any, Any], bool]
     """Tells whether a value still has the very objects that `take` has listed."""
+    field_count: int = 0
+    """How many of the first objects are the fields of a record, each of which is stored."""
+
+    def differ(self, value: Any, before: tuple[Any, ...]) -> bool:
+        """Tell whether a field has changed in a way that every encoding shows; False if unsure."""
+        now = self.take(value) if self.field_count else None
+        for new, old in zip(now[: self.field_count] if now else (), before, strict=False):
+            if new is old:
+                continue
+            if new is None or old is None or (type(new) is type(old) in (int, str) and new != old):
+                return True
+        return False
 
     @classmethod
     def listed_by(cls, take: Convert) -> Contents:

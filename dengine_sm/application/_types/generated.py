@@ -5,13 +5,15 @@ the class. They pass every other case to the general function, whose results and
 
 The source is made of fixed text and numbers only. Field names, stored keys and classes reach it as
 variables: field 0 has the name `n0`, the key `k0`, the function `f0`, the value `v0`, and for
-errors the place `p0`.
+errors the place `p0`. The attribute `.a0` gets the name of the field after compiling.
 """
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
+from sys import intern
 from types import CodeType, FunctionType
 from typing import Any, TypeAlias
 
@@ -105,7 +107,10 @@ def _function(
     for at, (name, key, convert) in enumerate(fields):
         variables |= {f"n{at}": name, f"k{at}": key, f"f{at}": convert}
     # Python specializes code for its globals and classes, so each function gets its own copy.
-    return FunctionType(_compiled(parameters, body).replace(), variables)
+    code = _compiled(parameters, body)
+    attributes = {f"a{at}": intern(str(name)) for at, (name, _, _) in enumerate(fields)}
+    names = tuple(attributes.get(one, one) for one in code.co_names)
+    return FunctionType(code.replace(co_names=names), variables)
 
 
 def tuple_converter(
@@ -131,7 +136,7 @@ def record_encoder(
     if type(given) is not cls or {has_more}:
         return general(given)
     try:
-        {_converted(fields, "getattr(given, n#)", "at_field", indent=8)}
+        {_converted(fields, "given.a#", "at_field", indent=8)}
     except AttributeError as exc:
         raise TypeError(str(exc)) from None
     return {{{_each(fields, "k#: v#")}}}"""
@@ -140,11 +145,12 @@ def record_encoder(
 
 def record_decoder(cls: type, fields: Fields, general: Convert, *, caches_hash: bool) -> Convert:
     """Return the decoder of a dataclass or attrs class."""
+    is_plain = inspect.getattr_static(cls, "__setattr__") is object.__setattr__
     body = f"""
     {_read(fields, f"type(given) is not dict or len(given) != {len(fields)}", "given[k#]")}
     {_converted(fields)}
     record = new(cls)
-    {_each(fields, "assign(record, n#, v#)", "; ")}
+    {_each(fields, "record.a# = v#" if is_plain else "assign(record, n#, v#)", "; ")}
     {"assign(record, '_attrs_cached_hash', None)" if caches_hash else ""}
     return record"""
     return _function(body, fields, cls=cls, general=general)
@@ -206,13 +212,23 @@ def _setter(cls: type, name: str) -> Callable[[Any, Any], None]:
     return getattr(found, "__set__", lambda model, value: object.__setattr__(model, name, value))
 
 
-def record_contents(names: Iterable[str]) -> Convert:
-    """Return `Contents.take` for a dataclass or attrs class."""
+def record_contents(names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:
+    """Return the functions of `Contents` for a dataclass or attrs class."""
     fields = [(name, name, type) for name in names]
-    values = _each(fields, "getattr(given, n#, missing),", " ")
-    body = f"""
-    return type(given), {values} *getattr(given, '__dict__', ())"""
-    return _function(body, fields, missing=object())
+    attributes = "[*getattr(given, '__dict__', ())]"
+    take = f"""
+    try:
+        return {_each(fields, "given.a#, ", "")} type(given), {attributes}
+    except AttributeError:
+        return None"""
+    same_fields = _each(fields, "given.a# is old# and ", "")
+    are_same = f"""
+    {_each(fields, "old#, ", "")}cls, attributes = before
+    try:
+        return {same_fields} type(given) is cls and {attributes} == attributes
+    except AttributeError:
+        return False"""
+    return _function(take, fields), _function(are_same, fields, "given, before")
 
 
 def model_contents(cls: type, names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:

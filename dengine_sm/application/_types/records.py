@@ -198,7 +198,7 @@ def _validator_of(cls: type) -> Callable[[Any, _Excuse | None], None] | None:
     if issubclass(cls, Enum):
         return None
     if has_fields(cls):
-        return _validate_record
+        return _record_validator(cls)
     if issubclass(cls, Sequence | Set | Mapping | MappingView) and not issubclass(cls, _TEXT):
         return _validate_items
     if not pydantic_support.is_model(cls):
@@ -213,20 +213,28 @@ def _validate_items(items: Any, excuse: _Excuse | None) -> None:
         validate(item, excuse)
 
 
-def _validate_record(record: Any, excuse: _Excuse | None) -> None:
-    cls = type(record)
-    fields = {one: getattr(record, one.name) for one in _fields(cls)}
-    _validate_items(fields.values(), excuse)
-    if any(getattr(one, "converter", None) for one in fields):
-        attrs.validate(record)  # converters need not accept their own results
-    elif is_pydantic(cls):
-        pydantic_support.check_fields(
-            cls, _copied({one.name: fields[one] for one in fields if one.init})
-        )
-    else:
-        given = {name: item for one, item in fields.items() if (name := _argument(cls, one))}
-        may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
-        cls(**(_copied(given) if may_change else given))
+def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
+    fields = _fields(cls)
+    names = [one.name for one in fields]
+    has_converter = any(getattr(one, "converter", None) for one in fields)
+    arguments = {argument: one.name for one in fields if (argument := _argument(cls, one))}
+    may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
+    is_of_pydantic = is_pydantic(cls)
+
+    def validate_record(record: Any, excuse: _Excuse | None) -> None:
+        values = {name: getattr(record, name) for name in names}
+        if not _LEAVES.issuperset(map(type, values.values())):
+            _validate_items(values.values(), excuse)
+        if has_converter:
+            attrs.validate(record)  # converters need not accept their own results
+        elif is_of_pydantic:
+            given = {one.name: values[one.name] for one in fields if one.init}
+            pydantic_support.check_fields(cls, _copied(given))
+        else:
+            given = {argument: values[name] for argument, name in arguments.items()}
+            cls(**(_copied(given) if may_change else given))
+
+    return validate_record
 
 
 def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None) -> None:

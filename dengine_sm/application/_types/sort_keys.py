@@ -69,6 +69,8 @@ def sort_key(value: Any) -> bytes:
     if type(value) is int and 0 < value < _SHORT_INTEGER:
         digits = b"%d" % value
         return _SHORT_STARTS[len(digits)] + digits.rstrip(b"0") + b"\0"
+    if type(value) is tuple:
+        return b"%b%b\0" % (TUPLE, b"".join(map(sort_key, value)))
     if type(value) is not str and isinstance(value, Enum):
         return b"\x40" + sort_key(_names_in(value) if isinstance(value, Flag) else value.name)
     if isinstance(value, str):
@@ -78,7 +80,7 @@ def sort_key(value: Any) -> bytes:
     if isinstance(value, int | float | Decimal):
         return _number(Decimal.from_float(value) if isinstance(value, float) else Decimal(value))
     if isinstance(value, tuple):
-        return TUPLE + b"".join(map(sort_key, value)) + b"\0"
+        return sort_key(tuple(value))
     if isinstance(value, bytes):
         return b"\x21" + _ended(value)
     if isinstance(value, UUID):

@@ -340,7 +340,7 @@ class Record(Structure):
         return records.compared(self.cls)
 
     def _contents(self) -> Contents:
-        return Contents.listed_by(generated.record_contents(self.attributes))
+        return Contents(*generated.record_contents(self.attributes), len(self.attributes))
 
     def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
         cls, check, build = self.cls, checker(self.cls), records.builder_of(self.cls)
@@ -449,7 +449,7 @@ class Model(Structure):
     def _contents(self) -> Contents | None:
         if not pydantic_support.has_only_fields(self.cls):
             return None
-        return Contents(*generated.model_contents(self.cls, self.attributes))
+        return Contents(*generated.model_contents(self.cls, self.attributes), len(self.attributes))
 
     def _copier(self, round_trip: generated.Convert) -> generated.Convert:
         if not pydantic_support.has_only_fields(self.cls):
