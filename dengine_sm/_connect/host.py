@@ -18,7 +18,7 @@ import math
 import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 import attrs
@@ -181,8 +181,9 @@ class Hosting:
             if self.directory.host:
                 self.note_command()
             while not self._is_closing:
+                pause_s = self.step()
                 self._rescheduled.clear()
-                await sleep(self.step(), self._rescheduled)
+                await sleep(pause_s, self._rescheduled)
         finally:
             self.close()  # after a cancellation too, the attempt has to end
             try:
@@ -481,6 +482,7 @@ class Hosting:
         logger.warning("%s: its sockets were replaced; the node starts again", self.directory.path)
         self._leave.set()
 
+    @cached_property
     def _socket_paths(self) -> tuple[Path, ...]:
         directory = self.directory
         feed = [directory.feed_socket] if self._has_feed else []
@@ -488,7 +490,7 @@ class Hosting:
 
     def _sockets(self) -> list[tuple[int, int]]:
         try:
-            found = [path.stat() for path in self._socket_paths()]
+            found = [path.stat() for path in self._socket_paths]
         except OSError:
             return []
         return [(one.st_ino, one.st_ctime_ns) for one in found]  # inode numbers are reused
@@ -525,7 +527,7 @@ class Hosting:
         if self._leave.is_set():  # it gives way, and must answer no call
             return node
         # The node holds the lock now, so any socket file is that of a dead host.
-        sockets = self._socket_paths()
+        sockets = self._socket_paths
         with storage_errors(sockets[0].parent, "create a socket"):
             sockets[0].parent.mkdir(mode=0o700, exist_ok=True)
             sockets[0].parent.chmod(0o700)

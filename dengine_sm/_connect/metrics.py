@@ -29,9 +29,19 @@ class LocalQueries:
         """A scrape waits for a report that is under way, so that it includes those queries."""
 
     async def run(self) -> None:
-        """Report regularly, until it is cancelled."""
+        """Report a moment after a query was counted, until it is cancelled."""
+        loop, has_counts = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # a query has outlasted the connection
+                loop.call_soon_threadsafe(has_counts.set)
+
+        self.metrics.on_new_series = wake
+        has_counts.set()  # a query may have run already
         while True:
+            await has_counts.wait()
             await asyncio.sleep(_REPORT_S)
+            has_counts.clear()  # before the reset, or a count could go unreported
             await self.report()
 
     async def report(self) -> None:

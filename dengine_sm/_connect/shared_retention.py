@@ -9,6 +9,7 @@ from contextlib import suppress
 import attrs
 
 from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.ticks import until_tick
 from dengine_sm._connect.target import Directory
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError
@@ -41,11 +42,12 @@ class SharedRetention:
 
     async def _poll(self) -> None:
         while True:
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(until_tick(_POLL_S))
             await self._pass_on()
 
     async def _pass_on(self) -> None:
-        directory, stored = self._directory, self._directory.stored_history()
+        directory = self._directory
+        stored = directory.stored_history() if directory.has_stored_history() else self._known
         # A cache that was deleted has no retention, but nobody has asked for that.
         if stored != self._known and directory.has_stored_history():
             # The later change wins also if this computer's clock is behind.

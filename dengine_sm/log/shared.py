@@ -25,6 +25,7 @@ from dengine_sm._base.clock import LogClock
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._base.ticks import until_tick
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import (
     CommitLogError,
@@ -305,7 +306,7 @@ class SharedLog:
     async def _beat(self) -> None:
         """Announce this node, sync its place, and give up batches that do not come back."""
         while self._is_open:  # a store may swallow the cancellation of this task
-            await sleep(_BEAT_S, self._announce_now)
+            await sleep(until_tick(_BEAT_S), self._announce_now)
             self._announce_now.clear()
             began_s = time.monotonic()
             try:

@@ -13,6 +13,7 @@ from typing import Any, cast
 from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._base.ticks import until_tick
 from dengine_sm._loader.capabilities import length_of
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._retention import LEAST, covering, kept_count
@@ -40,6 +41,8 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _POLL_S = 0.5
 _RETRY_S = 30.0
+_IDLE_RETENTION_S = 10.0
+"""Reading the retention opens files, so a node without writes does it only this often."""
 _PER_AGE = 4
 """Snapshots within the retained time, if little is written; older history goes only with one."""
 _KEPT_AT_STOP = 16
@@ -80,6 +83,8 @@ class Snapshotter:
         self.purgeable: Callable[[int], int] = lambda index: index
         """Returns how far the log may be purged, of the entries up to an index."""
         self._history = history
+        self._max_age = 0, 0.0, 0.0
+        """The log's last index when the retained time was read, when that was, and its value."""
         self._purges = 0
         """How many blocks of `least_history` are running."""
         if (retaining := offered(log, SupportsRetention)) is not None:
@@ -121,8 +126,11 @@ class Snapshotter:
         """Take a snapshot whenever one is due; after a failure the log is kept."""
         self._was_due = not self._log.is_shared and self._is_due()
         await self._forget_damaged()
+        pause_s, last = _POLL_S, self._log.last_log_id
         while True:
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(pause_s)
+            earlier, last = last, self._log.last_log_id
+            pause_s = until_tick(_POLL_S * (2 if last == earlier else 1))
             self._require_in_place()
             if self._manager.is_rebuilding or self._writing.locked() or not self._is_due():
                 continue
@@ -218,11 +226,17 @@ class Snapshotter:
         return kept_count(limits, starts)
 
     def _is_due_by_age(self) -> bool:
-        if self._log.last_log_id.index > self.index and (max_age_s := self.retention().max_age_s):
+        if self._log.last_log_id.index > self.index and (max_age_s := self._max_age_s()):
             with suppress(OSError):  # the directory changes with each snapshot
                 age_s = time.time() - self._store.directory.stat().st_mtime
                 return age_s > max_age_s / _PER_AGE
         return False
+
+    def _max_age_s(self) -> float:
+        index, now_s = self._log.last_log_id.index, time.monotonic()
+        if index != self._max_age[0] or now_s > self._max_age[1] + _IDLE_RETENTION_S:
+            self._max_age = index, now_s, self.retention().max_age_s
+        return self._max_age[2]
 
     async def take(self) -> PublishedSnapshot:
         """Take a snapshot now; of a shared log at its next mark, so that all nodes take the same.

@@ -26,6 +26,7 @@ from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_daemon
+from dengine_sm._base.ticks import until_tick
 from dengine_sm.application._containers.layout import NEXT_DUE, SCHEMA, SERVICE
 from dengine_sm.application._deploy.peers import POLL_S, Peers
 from dengine_sm.application._deploy.role import Claim, LocalProcesses, Role
@@ -293,7 +294,7 @@ class Deployer:
         """Look at the role, now and then; return whether a new claim has to be committed."""
         if not has_calls and (self._role_s == math.inf or time.monotonic() < self._role_s):
             return False
-        self._role_s, row = time.monotonic() + _LOOK_S, self._state().watched[SERVICE]
+        self._role_s, row = time.monotonic() + until_tick(_LOOK_S), self._state().watched[SERVICE]
         claim = self._claim(row, self.peers.offers, is_new=False)
         if self.role.is_changed_by(claim, row):
             return True

@@ -36,6 +36,8 @@ class CallMetrics:
         self._lock = threading.RLock()  # a signal handler may run a query
         self._rows: dict[tuple[str, str, str], list[Any]] = {}
         """The counts of the buckets, and then the sum."""
+        self.on_new_series: Callable[[], object] | None = None
+        """Called in the counting thread; after a reset, every series is new."""
 
     def add(self, kind: str, name: str, outcome: str, duration_s: float) -> None:
         """Count one call."""
@@ -45,6 +47,8 @@ class CallMetrics:
             row[-1] += duration_s
 
     def _new_row(self, key: tuple[str, str, str]) -> list[Any]:
+        if self.on_new_series is not None:
+            self.on_new_series()
         return self._rows.setdefault(key, [0] * (len(BOUNDS_S) + 2))
 
     def add_answer(self, kind: str, name: str, answer: tuple[bool, Any], began_s: float) -> None:

@@ -243,6 +243,8 @@ class Evaluation:
         """Run a command or timer under the watchdog, and note the run for the history."""
         scope, watchdog = self.scope, self.watchdog
         scope.seed, watchdog.running = seed, (operation.name, get_ident())
+        if watchdog.is_asleep:
+            watchdog.wake()
         try:
             if type(args) is OlderArguments and not self.rows.is_replaying:
                 result = self._run_for_older(operation, args, codec_of)

@@ -273,7 +273,7 @@ class ApplicationState(ReadableState):
         for key in _WATCHED:
             if key in changes:
                 self.watched[key] = changes[key]
-        if NEW_TASKS in changes:
+        if NEW_TASKS in changes or FAILING_TASKS in changes:
             self.on_tasks()
         if SCHEMA in changes:
             self._note_schema(changes[SCHEMA])

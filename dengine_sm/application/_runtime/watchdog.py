@@ -30,7 +30,9 @@ class Watchdog:
     def __init__(self) -> None:
         self.running: tuple[str, int] | None = None
         """Name and thread; a new tuple for each call."""
-        self._closed = threading.Event()
+        self.is_asleep = False
+        """If this is true after setting `running`, the caller has to call `wake`."""
+        self._closed, self._woken = threading.Event(), threading.Event()
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
@@ -47,12 +49,19 @@ class Watchdog:
         thread, self._thread = self._thread, None
         if thread is not None:
             self._closed.set()
+            self._woken.set()
             thread.join()
+
+    def wake(self) -> None:
+        """Make the thread look at `running` again."""
+        self.is_asleep = False
+        self._woken.set()
 
     @contextmanager
     def converting(self) -> Iterator[None]:
         """Watch a block that calls the conversion methods of a class."""
         self.running = "that converts the state", threading.get_ident()
+        self.wake()
         try:
             yield
         finally:
@@ -72,6 +81,16 @@ class Watchdog:
                     _stack_of(seen[1]),
                 )
                 report_s *= 4
+            if seen is None:
+                self._sleep()
+
+    def _sleep(self) -> None:
+        """Wait for the next call. The flag is set before the look, so that no call is missed."""
+        self._woken.clear()
+        self.is_asleep = True
+        if self.running is None and not self._closed.is_set():
+            self._woken.wait()
+        self.is_asleep = False
 
 
 def _stack_of(thread: int) -> str:

@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeAlias
 from dengine_sm._base import tracing
 from dengine_sm._base.codec import encode
 from dengine_sm._base.signatures import offered
+from dengine_sm._base.ticks import until_tick
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
 from dengine_sm.application._model import schema_agreement
 from dengine_sm.application._model.tasks import (
@@ -79,7 +80,7 @@ class TaskRunner:
         """The quarantined task that the next report announces, if any."""
         self._traces: dict[Any, tracing.Carrier] = {}
         """The trace contexts of the tasks that are about to begin, by their keys."""
-        self._is_finishing = False
+        self._is_finishing = self._has_tasks = False
         self._has_lease = False
         """Whether this run took the lease last; an earlier run may have had the same name."""
         self._inherited: set[Any] = set()
@@ -114,11 +115,18 @@ class TaskRunner:
                     continue
                 if not self._attempts.keys:
                     self._is_idle.set()
-                timer = asyncio.get_running_loop().call_later(_POLL_S, self._wake.set)
-                await self._wake.wait()
-                timer.cancel()
+                await self._pause()
         finally:
             self._attempts.close()
+
+    async def _pause(self) -> None:
+        """Wait for work. With no task, only a state that is replaced brings some unannounced."""
+        pause_s = until_tick(_POLL_S * (1 if self._has_tasks or self._attempts.keys else 4))
+        timer = asyncio.get_running_loop().call_later(pause_s, self._wake.set)
+        await self._wake.wait()
+        timer.cancel()
+        if not self._has_tasks:
+            self._attended_s = time.monotonic()
 
     async def wait_idle(self) -> float:
         """Wait until no task runs or is due; return the elapsed time of the next retry."""
@@ -203,7 +211,8 @@ class TaskRunner:
         state: ApplicationState = self._context.machine().state
         state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
         self._attempts.metrics = state.metrics  # a rebuild replaces the state
-        if self._is_finishing or not (state.has_tasks() and (state.runs_jobs or self._has_lease)):
+        self._has_tasks = state.has_tasks()
+        if self._is_finishing or not (self._has_tasks and (state.runs_jobs or self._has_lease)):
             return False
         now_ms = self._now_ms()
         with state.pinned() as view, engine_errors(state.directory, "read"):

@@ -106,6 +106,8 @@ class Primary:
         """Through a pooler, a statement's name may mean another process's statement."""
         self._limits_s: dict[str, float] = {}
         """For the statements whose last attempt took too long."""
+        self._alarm: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done, and replaced, when a statement takes long or the primary changes."""
         self._watching = [asyncio.create_task(self._watch(name)) for name in servers]
 
     async def close(self) -> None:
@@ -149,6 +151,11 @@ class Primary:
         self._condemn_all()
         self.name, self.stall = name, ""
         (self._found.set if name else self._found.clear)()
+        self._raise_alarm()
+
+    def _raise_alarm(self) -> None:
+        alarm, self._alarm = self._alarm, self._alarm.get_loop().create_future()
+        alarm.set_result(None)
 
     def _report(self, text: str) -> None:
         """Log a warning, unless a similar one was logged a moment ago."""
@@ -212,6 +219,10 @@ class Primary:
         now_s = time.monotonic()
         return now_s - min(self._busy.values(), default=now_s) - self._distances_s.get(self.name, 0)
 
+    def _is_quiet(self) -> bool:
+        """Tell whether there is a primary, no statement under way, and no surplus connection."""
+        return bool(self.name) and not self._busy and len(self._idle) <= _IDLE_CONNECTIONS
+
     async def _watch(self, name: str) -> None:
         """Ask a server whether it is the primary: often, while none answers."""
         asked_s = 0.0
@@ -229,7 +240,11 @@ class Primary:
                     for one in addresses:
                         if one not in probes:
                             probes[one] = asyncio.create_task(self._ask_address(name, one))
-                await asyncio.sleep(_PROBE_S)
+                if self._is_quiet():
+                    due_s = _SURPLUS_S if name == self.name else asked_s + _IDLE_PROBE_S - now_s
+                    await asyncio.wait([self._alarm], timeout=min(due_s, _SURPLUS_S))
+                else:
+                    await asyncio.sleep(_PROBE_S)
         finally:
             for task in probes.values():
                 task.cancel()
@@ -398,6 +413,7 @@ class Primary:
         name, connection, began_s = self.name, None, time.monotonic()
         is_repeated, limit_s = sql in self._limits_s, self._limits_s.get(sql, _FIRST_LIMIT_S)
         limit = asyncio.timeout(limit_s)
+        alarm = asyncio.get_running_loop().call_later(_STALLED_S, self._raise_alarm)
         try:
             async with limit:
                 self._busy[limit] = began_s
@@ -433,6 +449,8 @@ class Primary:
             if not isinstance(exc, _FAILURES):
                 raise
             raise self._failure(name, exc, is_in_doubt=connection is not None) from None
+        finally:
+            alarm.cancel()
         del self._busy[limit]
         if is_repeated:
             self._limits_s.pop(sql, None)

@@ -1,0 +1,11 @@
+"""Lets the periodic work of an event loop share its wake-ups, which cost more than the work."""
+
+import asyncio
+
+
+def until_tick(period_s: float) -> float:
+    """Return the seconds until the running loop's next multiple of a period; at most the period."""
+    loop = asyncio.get_running_loop()
+    # Each loop has a phase of its own, so that the threads of a process do not all wake at once.
+    phase_s = hash(loop) % 997 / 997
+    return period_s - (loop.time() + phase_s) % period_s
