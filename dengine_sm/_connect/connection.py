@@ -447,8 +447,8 @@ class Connection(_Base[M], BlockingBase):
                 schema_error = exc.schema_error
             call = own_method(Query, call, self._machine)
             query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
-            work = dispatcher.router.query(query, partial(self._result, call), schema_error)
-            return self._answered(dispatcher, call, dispatcher.run(work, self._timeout_s))
+            result = dispatcher.query(query, partial(self._result, call), schema_error)
+            return self._answered(dispatcher, call, result)
 
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs

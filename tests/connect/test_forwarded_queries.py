@@ -18,7 +18,6 @@ from support.site import site, source
 from dengine_sm import ClientError, CommandFailed, connect
 from dengine_sm._connect import router
 from dengine_sm._connect.command_socket import CommandClient
-from dengine_sm.application import result_of
 from dengine_sm.errors import ProposalOutcomeUnknown
 
 pytestmark = pytest.mark.slow
@@ -39,10 +38,7 @@ def send(connection, query):
 
 
 def show(connection, code):
-    call = connection._machine.show
-    return result_of(
-        call, send(connection, call.to_bytes((code,), {})), connection._machine.versions
-    )
+    return connection.query(connection._machine.show, code)
 
 
 @pytest.fixture
