@@ -2,10 +2,13 @@
 
 import asyncio
 
+_EARLY_S = 0.002
+
 
 def until_tick(period_s: float) -> float:
-    """Return the seconds until the running loop's next multiple of a period; at most the period."""
+    """Return the seconds until the running loop's next multiple of a period."""
     loop = asyncio.get_running_loop()
     # Each loop has a phase of its own, so that the threads of a process do not all wake at once.
     phase_s = hash(loop) % 997 / 997
-    return period_s - (loop.time() + phase_s) % period_s
+    # uvloop rounds delays to milliseconds, so a tick may come just before its multiple.
+    return period_s - (loop.time() + phase_s + _EARLY_S) % period_s + _EARLY_S

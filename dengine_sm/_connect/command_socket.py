@@ -45,6 +45,14 @@ class CommandClient:
     def __init__(self, path: str, timeout_s: float) -> None:
         self._path, self._timeout_s = path, timeout_s
         self._socket: socket.socket | None = None
+        self._asking: socket.socket | None = None
+        """The connection of the last call, if that was a query."""
+
+    def interrupt_query(self) -> None:
+        """Make a query that another thread waits for fail."""
+        if (connection := self._asking) is not None:
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         """Disconnect."""
@@ -75,6 +83,7 @@ class CommandClient:
                 connection.settimeout(self._timeout_s)
             if timeout_s is not None:
                 connection.settimeout(timeout_s)
+            self._asking = connection if is_query else None
             head = _SIZE.pack(len(command) | _QUERY_BIT * is_query)
             connection.sendall(head + command, _NO_SIGNAL)
             is_sent = True

@@ -180,4 +180,5 @@ class Dispatcher(LoopThread):
         finally:
             self.stop(asyncio.sleep(0))
             for socket in self._sockets:
+                socket.interrupt_query()
                 socket.close()

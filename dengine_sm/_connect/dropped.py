@@ -37,7 +37,8 @@ def _note_drop(stays_open: Callable[[], bool], line: str) -> None:
     """Leave the logging to a thread: the garbage collector may have interrupted any code."""
 
     def warn() -> None:
-        if stays_open():
+        is_exiting = not any(one.is_alive() and not one.daemon for one in threading.enumerate())
+        if stays_open() and not is_exiting:
             warn_once("dengine_sm.connect", _TEXT, line)
 
     if stays_open():

@@ -66,7 +66,7 @@ _WARNED_SHARE, _CLEARED_SHARE = 0.75, 0.7
 """These differ, so that a state whose size wavers does not warn again and again."""
 _REMEDY = (
     "To keep queries local, move the state to disk: install dengine-sm-sqlite, and pass "
-    'backend="sqlite" to connect in every process'
+    'backend="sqlite" to connect in every process that may host'
 )
 _ATTEMPTS = 3
 """The host, or the state that it uses, may change during a query."""

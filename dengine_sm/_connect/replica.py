@@ -68,7 +68,7 @@ def replayed(
     format: str = "",
 ) -> Application:
     """Return a private state in memory, after a snapshot and some entries."""
-    application = Application(machine, path, _LimitedEngine(path, max_bytes))
+    application = Application(machine, path, engine := _LimitedEngine(path, max_bytes))
     names = [*stored_formats(path).values()] if path.is_dir() else []
     for name in (*names, snapshot.metadata.format if snapshot else format):
         if name and not application.reads(name):
@@ -76,7 +76,11 @@ def replayed(
             raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
     application.state.is_private = True
     application.start()
-    replay(application, snapshot, blocks)
+    try:
+        replay(application, snapshot, blocks)
+    except TooLargeError:
+        engine.close()  # a reference cycle would keep its rows for long
+        raise
     return application
 
 

@@ -89,3 +89,17 @@ gc.collect()
 """
 
     assert run(tmp_path, code) == ("1\n", [])
+
+
+def test_is_silent_during_a_slow_exit(tmp_path):
+    code = """
+import atexit
+from dengine_sm._connect import dropped
+
+shop = [connect(Shop, "script/")]
+shop[0].open()
+dropped._GRACE_S = 0
+atexit.register(lambda: (shop.clear(), settle()))
+"""
+
+    assert run(tmp_path, code) == ("", [])

@@ -16,7 +16,7 @@ from support.polling import until
 from support.site import site, source
 
 from dengine_sm import ClientError, CommandFailed, connect
-from dengine_sm._connect import router
+from dengine_sm._connect import dispatcher, router
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm.errors import ProposalOutcomeUnknown
 
@@ -99,6 +99,20 @@ def test_a_slow_query_times_out_once_and_its_answer_reaches_no_other(
 
         assert (raised.value.code, raised.value.outcome_known) == ("DEADLINE_EXCEEDED", True)
         assert (show(worker, "2"), len(over_grpc)) == ("2", 1)
+
+
+def test_a_close_ends_a_query_that_does_not_finish(host, tmp_path, gate, monkeypatch):
+    monkeypatch.setattr(dispatcher, "FINISH_S", 0)
+    NAMES["began"] = began = threading.Event()
+    worker = connect(SITE, tmp_path, local_queries=False, timeout_s=60)
+    show(worker, "0")
+    with ThreadPoolExecutor() as pool:
+        answer = pool.submit(show, worker, "began.set(), gate.wait(100)")
+        assert began.wait(60)
+
+        worker.close()
+
+        assert answer.exception().code == "CLOSED"
 
 
 def test_a_host_with_other_code_is_asked_through_the_router(host, tmp_path, over_grpc):

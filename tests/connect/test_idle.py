@@ -35,7 +35,7 @@ async def test_the_ticks_of_a_loop_coincide(monkeypatch):
     with monkeypatch.context() as patch:
         for now_s in (100.0, 100.3, 107.9):
             patch.setattr(loop, "time", lambda now_s=now_s: now_s)
-            assert 0 < until_tick(0.5) <= until_tick(1.0) + 1e-6 <= 1.0 + 1e-6
+            assert 0.002 <= until_tick(0.5) <= until_tick(1.0) + 1e-6 <= 1.003
             ends.append(now_s + until_tick(1.0))
 
     assert all(end - ends[0] == pytest.approx(round(end - ends[0]), abs=1e-6) for end in ends)

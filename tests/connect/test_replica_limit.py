@@ -8,10 +8,11 @@ import secrets
 import threading
 
 import pytest
+from support.cli import cli
 from support.etcd import run_etcd
 
 from dengine_sm import Machine, command, connect, query
-from dengine_sm._connect import local_reads
+from dengine_sm._connect import local_reads, replica
 from dengine_sm.node._replica_warnings import replica_warnings
 
 pytestmark = pytest.mark.slow
@@ -145,3 +146,19 @@ def test_the_warning_of_a_dead_process_is_removed(tmp_path):
     (left := tmp_path / ".connect" / "replica-1-00").write_text("process 1: too large")
 
     assert (replica_warnings(tmp_path), left.exists()) == ([], False)
+
+
+def test_a_replica_that_is_too_large_from_the_start_frees_its_rows(tmp_path, monkeypatch):
+    engines, create = [], replica._LimitedEngine
+    monkeypatch.setattr(
+        replica, "_LimitedEngine", lambda *a: engines.append(create(*a)) or engines[-1]
+    )
+    monkeypatch.setattr(local_reads, "REPLICA_BYTES", 100_000)
+    with connect(Pages, tmp_path) as host:
+        host.execute(Pages.put, 1, 200_000)
+        cli("snapshot", "--target", tmp_path)
+
+        with connect(Pages, tmp_path) as worker:
+            assert not is_local(worker)
+
+    assert [one.size_bytes for one in engines] == [0]
