@@ -13,6 +13,7 @@ from support.etcd import run_etcd
 
 from dengine_sm import Machine, command, connect, query
 from dengine_sm._connect import local_reads, replica
+from dengine_sm.application._internal import loaded_code
 from dengine_sm.node._replica_warnings import replica_warnings
 
 pytestmark = pytest.mark.slow
@@ -43,6 +44,12 @@ def etcd(tmp_path_factory):
     pytest.importorskip("dengine_sm_etcd")
     with run_etcd(tmp_path_factory.mktemp("etcd")) as server:
         yield server
+
+
+@pytest.fixture(autouse=True)
+def short_record_of_the_service(monkeypatch):
+    """The state has a digest of each loaded module, and so of each collected test."""
+    monkeypatch.setattr(loaded_code, "digests_of", lambda *_: {loaded_code.CLASS: "Pages"})
 
 
 @pytest.fixture(params=["directory", "url"])
