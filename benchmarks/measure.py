@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import argparse
 import gc
+import multiprocessing
 import statistics
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 ROUNDS = 5
 
@@ -35,6 +38,28 @@ def compare(title: str, ours: Program, other: Program, other_is: str, rounds: in
         f"ratio {statistics.median(ratios):.2f}  ({ratios[0]:.2f} to {ratios[-1]:.2f})"
     )
     sys.stdout.flush()
+
+
+def report(table: str, row: str, cells: Mapping[str, str]) -> None:
+    """Print a row of one of the manual's tables, with the text for each column."""
+    print(f"[{table}] {row}", *map(": ".join, cells.items()), sep=" | ", flush=True)
+
+
+def spread(values: Sequence[float], unit: str = "") -> str:
+    """Return the median and the range."""
+    return f"{statistics.median(values):.2f}{unit} ({min(values):.2f} to {max(values):.2f})"
+
+
+def peak_mib() -> float:
+    """Return the most memory that this process has had, on Linux."""
+    status = Path("/proc/self/status").read_text()  # `ru_maxrss` may be the parent's
+    return int(status.partition("VmHWM:")[2].split()[0]) / 1024
+
+
+def in_new_process(function: Callable[..., Any], *arguments: object) -> Any:
+    """Return the result of a call, which inherits no memory and no connection."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(function, *arguments).result()
 
 
 @contextmanager
