@@ -1,13 +1,12 @@
 """Continuous backup into a directory: its cost, its lag, its idle requests and its memory.
 
-python -m benchmarks.backup [--rows 100000 1000000] [--seconds 2.5] [--scratch DIR]
+python -m benchmarks.backup [--rows 100000 1000000] [--scratch DIR]
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import multiprocessing
 import os
 import shutil
 import sys
@@ -19,14 +18,14 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.measure import command_line, compare
+from benchmarks.measure import command_line, in_new_process, peak_mib
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm.cli import main
 from dengine_sm.config import BackupSection, NodeSection
 from dengine_sm.kv import Put, encode_command
 
-_WRITE_S, _LAG_S, _IDLE_S = 2.5, 8.0, 10.0
+_LAG_S, _IDLE_S = 8.0, 10.0
 _MERGING_S = 70.0
 """Longer than the time between two merges."""
 _ROWS, _BATCH = (100_000, 1_000_000), 1000
@@ -44,17 +43,6 @@ class Notes(Machine):
 def _clear(directory: Path) -> None:
     shutil.rmtree(directory)
     (directory / "backup").mkdir(parents=True)
-
-
-def _rate(directory: Path, has_backup: bool, round_s: float) -> float:
-    backup = directory / "backup" if has_backup else None
-    with connect(Notes, directory / "data", backup=backup) as notes:
-        notes.execute(Notes.write, 0)
-        count, began_s = 0, time.perf_counter()
-        while (taken_s := time.perf_counter() - began_s) < round_s:
-            notes.execute(Notes.write, (count := count + 1) % 2000)
-    _clear(directory)
-    return count / taken_s
 
 
 def _share_of_cpu(directory: Path) -> None:
@@ -122,20 +110,16 @@ def _restore(directory: Path) -> None:
 
 def _measured(work: Callable[[], None]) -> float:
     work()
-    status = Path("/proc/self/status").read_text()  # `ru_maxrss` may be the parent's
-    return int(status.partition("VmHWM:")[2].split()[0]) / 1024
+    return peak_mib()
 
 
 def _peak_mib(work: Callable[[], None]) -> float:
-    with multiprocessing.get_context("spawn").Pool(1) as pool:
-        return pool.apply(_measured, [work])
+    return float(in_new_process(_measured, work))
 
 
-def run(directory: Path, sizes: Sequence[int] = _ROWS, round_s: float = _WRITE_S) -> None:
+def run(directory: Path, sizes: Sequence[int] = _ROWS) -> None:
     """Print the figures; CPU time and memory are measured on Linux only."""
     (directory / "backup").mkdir()
-    shipping, plain = (partial(_rate, directory, one, round_s) for one in (True, False))
-    compare("commands, with a backup", shipping, plain, "no backup")
     if sys.platform == "linux":
         _share_of_cpu(directory)
     asyncio.run(_lag_and_idle(directory))
@@ -152,6 +136,5 @@ def run(directory: Path, sizes: Sequence[int] = _ROWS, round_s: float = _WRITE_S
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.backup", description=__doc__)
     parser.add_argument("--rows", nargs="*", type=int, default=_ROWS, help="for the memory")
-    parser.add_argument("--seconds", type=float, default=_WRITE_S, help="of each round")
     with command_line(parser) as (scratch, asked):
-        run(scratch, asked.rows, asked.seconds)
+        run(scratch, asked.rows)

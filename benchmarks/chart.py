@@ -1,15 +1,17 @@
-"""Generates the chart and the tables of ratios from ratios.csv.
+"""Generates the chart and the manual's tables from ratios.csv and figures.json.
 
-    python -m benchmarks.chart [--release 0.4.0 OUTPUT...]
+    python -m benchmarks.chart [--release 0.5.0 OUTPUT...]
 
-Each OUTPUT holds what a benchmark has printed. Its lines replace the figures of the rows that have
-the same `title`. A row without a peer has a count, not a rate. A row without a figure is not shown.
+Each OUTPUT holds what a benchmark has printed. A line of `measure.compare` replaces the figures of
+the row of ratios.csv that has the same `title`. A row without a peer has a count, not a rate, and a
+row without a figure is not shown. A line of `measure.report` sets a row of a table in figures.json.
 """
 
 from __future__ import annotations
 
 import argparse
 import csv
+import json
 import math
 import re
 from html import escape
@@ -18,14 +20,16 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 DATA = ROOT / "benchmarks/ratios.csv"
-_PAGES = ("README.md", "docs/benchmarks.md", "docs/howto/choose-a-log.md")
+FIGURES = ROOT / "benchmarks/figures.json"
+_PAGES = (
+    *("README.md", "docs/benchmarks.md"),
+    *("docs/howto/choose-a-backend.md", "docs/howto/choose-a-log.md"),
+)
 _HEADINGS = {
     "tpcc": "Derived from TPC-C",
     "file": "connect on a directory",
     "replicas": "connect on PostgreSQL",
     "services": "A web service",
-    "node": "One key-value node",
-    "cluster": "Three nodes on etcd",
 }
 _PRINTED = re.compile(
     r"^(?P<title>.+?) +(?P<rate>[\d,]+)/s +(?P<peer>.+?) +[\d,]+/s +"
@@ -33,6 +37,8 @@ _PRINTED = re.compile(
     re.M,
 )
 _COUNTED = re.compile(r"^(?P<title>.+?) +count (?P<rate>[\d.]+)$", re.M)
+_REPORTED = re.compile(r"^\[(?P<table>\w+)\] (?P<row>.+?) \| (?P<cells>.+)$", re.M)
+_UNMEASURED = "This has not been measured yet.\n"
 _WIDTH, _LEFT, _RIGHT, _LINE = 720, 236, 660, 20
 # The chart has a background of its own, since a page's theme may differ from the system's.
 _STYLE = """
@@ -46,6 +52,8 @@ text { fill: currentColor } line { stroke: currentColor }
 """
 
 Row = dict[str, str]
+Figures = dict[str, dict[str, Row]]
+"""By table, row and column: the text of a cell."""
 
 
 def read_rows() -> list[Row]:
@@ -53,7 +61,11 @@ def read_rows() -> list[Row]:
         return list(csv.DictReader(file))
 
 
-def enter(rows: list[Row], output: str, release: str) -> list[str]:
+def read_figures() -> Figures:
+    return json.loads(FIGURES.read_text("utf-8"))
+
+
+def enter(rows: list[Row], figures: Figures, output: str, release: str) -> list[str]:
     """Put a benchmark's figures into the rows, and return the titles that have no row."""
     by_title, unknown = {row["title"]: row for row in rows}, []
     for line in (*_PRINTED.finditer(output), *_COUNTED.finditer(output)):
@@ -61,7 +73,17 @@ def enter(rows: list[Row], output: str, release: str) -> list[str]:
             row.update(line.groupdict(), rate=line["rate"].replace(",", ""), release=release)
         else:
             unknown.append(line["title"])
+    for line in _REPORTED.finditer(output):
+        cells = dict(cell.split(": ", 1) for cell in line["cells"].split(" | "))
+        figures.setdefault(line["table"], {})[line["row"]] = cells | {"Release": release}
     return unknown
+
+
+def of_other_releases(rows: list[Row], figures: Figures, release: str) -> list[str]:
+    """Return the tables that have a figure which was not measured for a release."""
+    measured = [(row["table"], row["release"]) for row in rows if row["release"]]
+    measured += [(name, row["Release"]) for name in figures for row in figures[name].values()]
+    return sorted({table for table, its in measured if its != release})
 
 
 def _groups(rows: list[Row]) -> list[tuple[str, list[Row]]]:
@@ -133,7 +155,7 @@ def _svg(rows: list[Row]) -> str:
 
 def _table(rows: list[Row]) -> str:
     if not rows:
-        return "This has not been measured yet.\n"
+        return _UNMEASURED
     if not rows[0]["peer"]:
         counts = (f"| {row['name']} | {row['rate']} | {row['release']} |\n" for row in rows)
         return "| Figure | Ours | Release |\n|---|---:|---|\n" + "".join(counts)
@@ -146,7 +168,17 @@ def _table(rows: list[Row]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def generated(rows: list[Row]) -> dict[Path, str]:
+def _grid(heading: str, rows: dict[str, Row]) -> str:
+    if not rows:
+        return _UNMEASURED
+    columns = [*dict.fromkeys(column for row in rows.values() for column in row)]
+    lines = [[heading, *columns]]
+    lines += [[name, *(row.get(column, "") for column in columns)] for name, row in rows.items()]
+    head, *body = (f"| {' | '.join(line)} |\n" for line in lines)
+    return "".join([head, f"|---|{'---:|' * len(columns)}\n", *body])
+
+
+def generated(rows: list[Row], figures: Figures) -> dict[Path, str]:
     """Return the text that the chart and each page should have."""
     measured = [row for row in rows if row["ratio"] or row["rate"]]
     charted = [row for row in measured if row["charted"]]
@@ -155,9 +187,13 @@ def generated(rows: list[Row]) -> dict[Path, str]:
         table = _table([row for row in measured if row["table"] == marked[1]])
         return f"<!-- ratios: {marked[1]} -->\n\n{table}\n<!-- end -->"
 
+    def fill_grid(marked: re.Match[str]) -> str:
+        return f"{marked[1]}\n\n{_grid(marked[3], figures.get(marked[2], {}))}\n<!-- end -->"
+
     texts = {ROOT / "docs/ratios.svg": _svg(charted)}
     for page in (ROOT / name for name in _PAGES):
         text = re.sub(r"(?s)<!-- ratios: (\w+) -->.*?<!-- end -->", fill, page.read_text("utf-8"))
+        text = re.sub(r"(?s)(<!-- figures: (\w+), by (\w+) -->).*?<!-- end -->", fill_grid, text)
         texts[page] = re.sub(r"!\[.*\](?=\(docs/ratios\.svg\))", f"![{_alt_text(charted)}]", text)
     return texts
 
@@ -170,11 +206,13 @@ def main() -> None:
     options = parser.parse_args()
     if bool(options.outputs) != bool(options.release):
         parser.error("OUTPUT and --release need each other")
-    rows = read_rows()
+    rows, figures = read_rows(), read_figures()
     for output in options.outputs:
-        for title in enter(rows, output.read_text("utf-8"), options.release):
+        for title in enter(rows, figures, output.read_text("utf-8"), options.release):
             print(f"{output}: {DATA.name} has no row with the title {title!r}")
-    texts = generated(rows)
+    if options.release and (old := of_other_releases(rows, figures, options.release)):
+        print("these tables still have figures of another release:", ", ".join(old))
+    texts = generated(rows, figures) | {FIGURES: json.dumps(figures, indent=1) + "\n"}
     with DATA.open("w", newline="") as file:
         writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
         writer.writeheader()

@@ -1,11 +1,11 @@
 """How soon writes resume after a log has lost its leader.
 
-    python -m benchmarks.failover [--logs etcd postgres]
+    python -m benchmarks.failover [--logs etcd postgres] [--rounds 3] [--scratch DIR]
 
 Three nodes in this process write without a pause, and the leader is killed or frozen.
 
 On PostgreSQL, the synchronous standby is promoted a second later, and then commits without a
-standby of its own. A connection tries a write every 5 ms, to see when the standby accepts one.
+standby of its own.
 
 On etcd, a client sends a put to each remaining member every 10 ms without waiting for the last.
 Its first success ends etcd's own pause, so both pauses are those of the same election.
@@ -18,24 +18,23 @@ import asyncio
 import random
 import signal
 import socket
-import statistics
 import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 
-import asyncpg
 from dengine_sm_etcd._local import LocalCluster
 from dengine_sm_postgres._local import LocalServer
 
+from benchmarks.measure import command_line, report, spread
 from dengine_sm import Node, NodeBuilder, NodeConfig
 from dengine_sm.config import LogSection, NodeSection, ServerSection
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.rpc import Channel, RpcError
 
-_ROUNDS = 5
+_ROUNDS = 3
 _ETCD_PORT = 19_181
 _FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
 _PUT = encode_command(Put(b"key", b"value"))
@@ -50,16 +49,6 @@ def _start(stack: ExitStack, primary: LocalServer | None = None) -> LocalServer:
     stack.callback(server.stop)
     server.start(dynamic_shared_memory_type="mmap")
     return server
-
-
-async def _accepts_writes(connection: asyncpg.Connection) -> float:
-    """Return when the first write that succeeded was sent."""
-    while True:
-        sent_s = time.monotonic()
-        with suppress(asyncpg.ReadOnlySQLTransactionError):
-            await connection.execute("INSERT INTO probe DEFAULT VALUES")
-            return sent_s
-        await asyncio.sleep(0.005)
 
 
 async def _resumes(node: Node, is_down: asyncio.Event) -> float:
@@ -83,24 +72,21 @@ async def _start_writers(
 
 async def _fail_over(
     directory: Path, primary: LocalServer, standby: LocalServer, fault: signal.Signals
-) -> tuple[float, float]:
-    """Return the seconds until all nodes write: since the standby does, and since the command."""
+) -> float:
+    """Return the seconds from the promote command until all nodes write."""
     async with AsyncExitStack() as stack:
         is_down, log = asyncio.Event(), LogSection("postgres", {"dsn": primary.dsn(standby)})
         writers = await _start_writers(stack, directory, log, is_down)
-        connection = await asyncpg.connect(standby.dsn())
-        stack.push_async_callback(connection.close)
         await asyncio.sleep(1)
         primary.send(fault)
         await asyncio.sleep(random.uniform(1, 1.5))  # out of step with the nodes' retries
         is_down.set()
-        accepting, commanded_s = asyncio.create_task(_accepts_writes(connection)), time.monotonic()
+        commanded_s = time.monotonic()
         await asyncio.to_thread(standby.promote)
-        resumed_s = max(await asyncio.gather(*writers))
-        return resumed_s - await accepting, resumed_s - commanded_s
+        return max(await asyncio.gather(*writers)) - commanded_s
 
 
-def _round(directory: Path, fault: signal.Signals) -> tuple[float, float]:
+def _round(directory: Path, fault: signal.Signals) -> float:
     with ExitStack() as stack:
         primary = _start(stack)
         primary.sql("CREATE TABLE probe ()")
@@ -152,37 +138,39 @@ async def _elect(directory: Path, fault: signal.Signals) -> tuple[float, float]:
         return max(resumed_s) - began_s, own_s - began_s
 
 
-def _summary(values: Sequence[float]) -> str:
-    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+def _run_etcd(directory: Path, rounds: int) -> None:
+    results = {
+        name: [asyncio.run(_elect(directory / f"{name}-{n}", fault)) for n in range(rounds)]
+        for name, fault in _FAULTS.items()
+    }
+    for column, title in enumerate(("`etcd`, from the fault", "etcd itself, in the same election")):
+        _report(title, {name: [one[column] for one in pairs] for name, pairs in results.items()})
 
 
-def _run_etcd(directory: Path) -> None:
-    for name, fault in _FAULTS.items():
-        rounds = [asyncio.run(_elect(directory / f"{name}-{n}", fault)) for n in range(_ROUNDS)]
-        ours, own = map(_summary, zip(*rounds, strict=True))
-        ratio = _summary([ours_s / own_s for ours_s, own_s in rounds])
-        print(f"etcd's leader {name}: {ours}   etcd's own {own}   ratio {ratio}", flush=True)
+def _run_postgres(directory: Path, rounds: int) -> None:
+    results = {
+        name: [_round(directory / f"{name}-{number}", fault) for number in range(rounds)]
+        for name, fault in _FAULTS.items()
+    }
+    _report("`postgres`, from the promote command", results)
 
 
-def _run_postgres(directory: Path) -> None:
-    for name, fault in _FAULTS.items():
-        rounds = [_round(directory / f"{name}-{number}", fault) for number in range(_ROUNDS)]
-        starts = "the standby accepts writes", "the promote command"
-        for start, times_s in zip(starts, zip(*rounds, strict=True), strict=True):
-            print(f"primary {name}, from {start:26} {_summary(times_s)}")
+def _report(title: str, times_s: dict[str, list[float]]) -> None:
+    report("failover", title, {f"Leader {name}": spread(times_s[name], " s") for name in _FAULTS})
 
 
 _LOGS = {"etcd": _run_etcd, "postgres": _run_postgres}
 
 
-def run(directory: Path, logs: Sequence[str] = tuple(_LOGS)) -> None:
-    print(f"Seconds until all three nodes write again: median (least to most) of {_ROUNDS}")
+def run(directory: Path, logs: Sequence[str] = tuple(_LOGS), rounds: int = _ROUNDS) -> None:
+    """Print the median and the range of the seconds until all three nodes write again."""
     for log in logs:
-        _LOGS[log](directory / log)
+        _LOGS[log](directory / log, rounds)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.failover", description=__doc__)
     parser.add_argument("--logs", nargs="+", choices=_LOGS, default=tuple(_LOGS))
-    with tempfile.TemporaryDirectory() as scratch:
-        run(Path(scratch), parser.parse_args().logs)
+    parser.add_argument("--rounds", type=int, default=_ROUNDS, help="of each fault")
+    with command_line(parser) as (scratch, asked):
+        run(scratch, asked.logs, asked.rounds)

@@ -1,81 +1,39 @@
-"""Large states: load, snapshot, start, memory and disk, for each backend.
+"""For each backend: its apply rate, and the load, snapshot, start, memory and disk of a node.
 
-    python -m benchmarks.large [--keys 300000 3000000] [--backends file lmdb] [--scratch DIR]
+    python -m benchmarks.large [--keys 300000] [--backends file lmdb] [--scratch DIR]
 
-Loading and starting run in a new process each; the files are in the page cache.
+Each step runs in a new process; the files are in the page cache. Needs Linux.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import multiprocessing
-import resource
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from hashlib import shake_128
-from itertools import product
 from pathlib import Path
 from typing import Any
 
-from dengine_sm import Node, NodeBuilder, NodeConfig
+from benchmarks.measure import command_line, in_new_process, peak_mib, report
+from dengine_sm import Entry, Node, NodeBuilder, NodeConfig
+from dengine_sm._loader.load import backend_source
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command
 
-KEYS = (300_000, 3_000_000)
-BACKENDS = ("file", "rocksdb", "lmdb", "sqlite")
-COLUMNS = (
-    *("Load, keys/s", "Snapshot, s", "Stop, s", "Start, s", "Peak memory, MB", "State, MB"),
-    *("Defragment, s", "Defragmented, MB"),
-)
-BATCH = 1000
-_VALUE_BYTES = 256
+_KEYS, _BATCH, _VALUE_BYTES = 300_000, 1000, 256
+_BACKENDS = ("file", "rocksdb", "lmdb", "sqlite")
+_CHUNKS = {100: 3, 1: 30}
+"""A third of the keys is applied in chunks of 100, and then a thirtieth one at a time."""
 
-Figures = dict[str, float]
+Cells = dict[str, str]
 
 
-def random_put(number: int) -> bytes:
+def _random_put(number: int) -> bytes:
     """Return a put of a key in random order, with a value that does not compress."""
     value = shake_128(b"%d" % number).digest(8 + _VALUE_BYTES)
     return encode_command(Put(value[:8].hex().encode(), value[8:]))
-
-
-async def _fill(node: Node, keys: int) -> Figures:
-    await node.start()
-    load_s = 0.0
-    for first in range(0, keys, BATCH):
-        commands = [*map(random_put, range(first, min(first + BATCH, keys)))]
-        load_s += await _seconds(node.propose_many(commands))
-    return {"Load, keys/s": keys / load_s}
-
-
-async def _load_only(node: Node, keys: int) -> Figures:
-    figures = await _fill(node, keys)
-    await node.stop()
-    return figures
-
-
-async def _load(node: Node, keys: int) -> Figures:
-    figures = await _fill(node, keys)
-    await node.take_snapshot()  # waits for one that is under way
-    await node.propose(b"")
-    figures["Snapshot, s"] = await _seconds(node.take_snapshot())
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    figures["Peak memory, MB"] = peak / (1e6 if sys.platform == "darwin" else 1e6 / 1024)
-    figures["State, MB"] = node.state_bytes() / 1e6
-    return figures | {"Stop, s": await _seconds(node.stop())}
-
-
-async def _start(node: Node, keys: int) -> Figures:
-    figures = {"Start, s": await _seconds(node.start())}
-    assert await node.count() == keys
-    figures["Defragment, s"] = await _seconds(node.defragment())
-    figures["Defragmented, MB"] = node.state_bytes() / 1e6
-    await node.stop()
-    return figures
 
 
 async def _seconds(work: Coroutine[Any, Any, object]) -> float:
@@ -84,49 +42,70 @@ async def _seconds(work: Coroutine[Any, Any, object]) -> float:
     return time.perf_counter() - began_s
 
 
-def node_on(directory: Path, backend: str) -> Node:
-    """Return a node with default settings, not started."""
-    config = NodeConfig(
-        node=NodeSection(data_dir=directory), state_machine=StateMachineSection(backend=backend)
-    )
-    return NodeBuilder(config).build()
+async def _apply(directory: Path, backend: str, keys: int) -> Cells:
+    """Drive the state machine alone, without a node or a log."""
+    machine, cells, applied = backend_source(backend).create(directory), {}, 0
+    machine.start()
+    for size, divisor in _CHUNKS.items():
+        indexes = range(applied + 1, applied + 1 + max(1, keys // divisor))
+        entries = [Entry(index, 1, 0, 0, _random_put(index)) for index in indexes]
+        began_s = time.perf_counter()
+        for first in range(0, len(entries), size):
+            await machine.apply_chunk(entries[first : first + size])
+        await machine.flush_async()
+        cells[f"Chunks of {size:,}"] = f"{len(entries) / (time.perf_counter() - began_s):,.0f}/s"
+        applied = indexes[-1]
+    assert machine.len() == applied
+    machine.stop()
+    return cells
 
 
-def _measure(step: Callable[[Node, int], Any], directory: Path, backend: str, keys: int) -> Figures:
-    figures: Figures = asyncio.run(step(node_on(directory, backend), keys))
-    return figures
+def _node(directory: Path, backend: str) -> Node:
+    section = StateMachineSection(backend=backend)
+    return NodeBuilder(NodeConfig(NodeSection(data_dir=directory), state_machine=section)).build()
 
 
-def run(
-    scratch: Path | None,
-    sizes: Sequence[int] = KEYS,
-    backends: Sequence[str] = BACKENDS,
-    load_only: bool = False,
-) -> None:
-    """Print a Markdown table, with a row for each size and backend."""
-    columns, steps = (COLUMNS[:1], [_load_only]) if load_only else (COLUMNS, [_load, _start])
-    print("| Backend | Keys |", " | ".join(columns), "|")
-    print("|---|" + "---:|" * (len(columns) + 1))
-    for keys, backend in product(sizes, backends):
-        figures: Figures = {}
-        with tempfile.TemporaryDirectory(dir=scratch) as directory:
-            for step in steps:
-                with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-                    figures |= pool.submit(_measure, step, Path(directory), backend, keys).result()
-        cells = [f"{figures[name]:,.{1 if name.endswith(', s') else 0}f}" for name in columns]
-        print(f"| `{backend}` | {keys:,} |", " | ".join(cells), "|", flush=True)
+async def _load(directory: Path, backend: str, keys: int) -> Cells:
+    async with _node(directory, backend) as node:
+        load_s = 0.0
+        for first in range(0, keys, _BATCH):
+            commands = [*map(_random_put, range(first, min(first + _BATCH, keys)))]
+            load_s += await _seconds(node.propose_many(commands))
+        await node.take_snapshot()  # waits for one that is under way
+        await node.propose(b"")
+        return {
+            "Load": f"{keys / load_s:,.0f}/s",
+            "Snapshot": f"{await _seconds(node.take_snapshot()):.1f} s",
+            "Peak memory": f"{peak_mib():,.0f} MiB",
+            "Size of the state": f"{node.state_bytes() / 2**20:,.0f} MiB",
+        }
 
 
-def main() -> None:
-    """Run the sizes and backends that the command line names, or all."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.large", description=__doc__)
-    parser.add_argument("--keys", type=int, nargs="+", default=KEYS)
-    parser.add_argument("--backends", nargs="+", default=BACKENDS)
-    parser.add_argument("--load-only", action="store_true", help="measure only the first column")
-    parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
-    options = parser.parse_args()
-    run(options.scratch, options.keys, options.backends, options.load_only)
+async def _start(directory: Path, backend: str, keys: int) -> Cells:
+    start_s = await _seconds((node := _node(directory, backend)).start())
+    assert await node.count() == keys
+    await node.stop()
+    return {"Start": f"{start_s:.2f} s"}
+
+
+def _measure(step: Callable[..., Coroutine[Any, Any, Cells]], *arguments: object) -> Cells:
+    return asyncio.run(step(*arguments))
+
+
+def run(directory: Path, keys: int = _KEYS, backends: Sequence[str] = _BACKENDS) -> None:
+    """Print a row of each table for each backend."""
+    for table, steps in {"apply": [_apply], "backends": [_load, _start]}.items():
+        for backend in backends:
+            cells: Cells = {}
+            with tempfile.TemporaryDirectory(dir=directory) as data:
+                for step in steps:
+                    cells |= in_new_process(_measure, step, Path(data), backend, keys)
+            report(table, f"`{backend}`", cells)
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.large", description=__doc__)
+    parser.add_argument("--keys", type=int, default=_KEYS)
+    parser.add_argument("--backends", nargs="+", default=_BACKENDS)
+    with command_line(parser) as (scratch, asked):
+        run(scratch, asked.keys, asked.backends)

@@ -1,6 +1,6 @@
 """`connect` against SQLAlchemy's ORM on SQLite: in the hosting process, and in a second one.
 
-    python -m benchmarks.orm [--backends file] [--rows 500000] [--kinds get write] [--seconds 0.5]
+    python -m benchmarks.orm [--backends sqlite] [--rows 200000] [--kinds get write] [--seconds 0.5]
 
 Both hold 50,000 orders of about 200 bytes with one index, and sync each commit. The ORM has SQLite
 in WAL mode with `synchronous=full`, and a `Session` for each call. Needs the `bench` extra.
@@ -21,7 +21,6 @@ from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
 from typing import Any
 
-import psutil
 import sqlalchemy as sa
 from pydantic import BaseModel
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -32,8 +31,8 @@ from dengine_sm.config import NodeSection, ServerSection, StateMachineSection
 
 _ROWS, _CUSTOMERS, _BATCH, _ROUND_S = 50_000, 500, 1000, 0.5
 _PEER = "SQLAlchemy on SQLite"
-_BACKENDS = ("file", "lmdb")
-_KINDS = ("get", "newest", "total", "two", "write", "eight", "load")
+_BACKENDS = ("file",)
+_KINDS = ("get", "newest", "total", "write", "eight", "load")
 """The writes come last, because they add rows."""
 _INT64 = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
 """In SQLite, only an `INTEGER` key is the row id."""
@@ -189,25 +188,26 @@ class _Caller:
 def _serve(
     pipe: Pipe, kind: Callable[[Path, str], ShopStore | OrmStore], root: Path, backend: str
 ) -> None:
-    start = time.perf_counter()
     caller = _Caller(kind(root, backend))
     caller.store.get(0)
-    pipe.send((time.perf_counter() - start, psutil.Process().memory_info()))
+    pipe.send(None)
     while work := pipe.recv():
         pipe.send(caller.rate(*work))
     caller.store.close()
 
 
 @contextmanager
-def _workers(number: int, *arguments: Any) -> Iterator[tuple[list[Pipe], list[Any]]]:
-    """Yield pipes to new processes, and the time and memory that their first calls took."""
+def _workers(number: int, *arguments: Any) -> Iterator[list[Pipe]]:
+    """Yield pipes to new processes, once each has made a call."""
     context = multiprocessing.get_context("spawn")
     pipes = [context.Pipe() for _ in range(number)]
     processes = [context.Process(target=_serve, args=(theirs, *arguments)) for _, theirs in pipes]
     for process in processes:
         process.start()
     try:
-        yield [ours for ours, _ in pipes], [ours.recv() for ours, _ in pipes]
+        for ours, _ in pipes:
+            ours.recv()
+        yield [ours for ours, _ in pipes]
     finally:
         for ours, _ in pipes:
             ours.send(None)
@@ -223,7 +223,7 @@ def _rate_of(pipes: Sequence[Pipe], *work: object) -> float:
 
 def fill(store: ShopStore | OrmStore, start: int, stop: int) -> None:
     for first in range(start, stop, _BATCH):
-        store.place(first, _BATCH)
+        store.place(first, min(_BATCH, stop - first))
 
 
 def compare_calls(
@@ -242,22 +242,16 @@ def compare_calls(
     def there(pipes: Sequence[Pipe], kind: str) -> Program:
         return partial(_rate_of, pipes, kind, rows, round_s)
 
-    def report(title: str, one: Program, peer: Program, peer_is: str = _PEER) -> None:
-        compare(f"{backend}, {rows} rows: {title}", one, peer, peer_is, rounds)
+    def report(title: str, one: Program, peer: Program) -> None:
+        compare(f"{backend}, {rows} rows: {title}", one, peer, _PEER, rounds)
 
     ours, orm = _Caller(_ours(root, backend)), _Caller(_orm(root))
     for caller in (ours, orm):
         fill(caller.store, 0, rows)
-    with _workers(8, _ours, root, backend) as (own, _), _workers(8, _orm, root, "") as (other, _):
+    number = 8 if "eight" in kinds else 1
+    with _workers(number, _ours, root, backend) as own, _workers(number, _orm, root, "") as other:
         for kind in kinds:
-            if kind == "two":
-                report(
-                    "get, two processes",
-                    there(own[:2], "get"),
-                    there(own[:1], "get"),
-                    "one process",
-                )
-            elif kind == "eight":
+            if kind == "eight":
                 report("write, 8 workers", there(own, "write"), there(other, "write"))
             else:
                 report(f"{kind}, hosting", here(ours, kind), here(orm, kind))
@@ -266,23 +260,9 @@ def compare_calls(
         caller.store.close()
 
 
-def report_second_process(root: Path, backend: str) -> None:
-    """Print the time up to the result of the first query, and the memory that it does not share."""
-    store, filled = _ours(root, backend), 0
-    for rows in (100_000, 1_000_000):
-        fill(store, filled, filled := rows)
-        with _workers(1, _ours, root, backend) as (_, [(took_s, memory)]):
-            own_mb = (memory.rss - getattr(memory, "shared", 0)) >> 20
-            print(f"{backend}, {rows:,} rows: first call {took_s:.2f} s, {own_mb} MB", flush=True)
-    store.close()
-
-
 def run(directory: Path) -> None:
-    """Print all figures, on `file` and on `lmdb`."""
-    for measure in (compare_calls, report_second_process):
-        for backend in _BACKENDS:
-            (root := directory / f"{measure.__name__}-{backend}").mkdir()
-            measure(root, backend)
+    """Print all figures of `file`."""
+    compare_calls(directory, "file")
 
 
 def main() -> None:

@@ -4,21 +4,20 @@
     python -m benchmarks.replicas [--orders 200000] [--seconds 0.5] [--scratch DIR]
 
 Both hold the orders of `orm.py`, and the server syncs each commit. The first process hosts the
-node, and the second is another worker on the same host. The last row compares three hosts, each a
-process with a cache of its own, with one. Needs the `bench` extra, and PostgreSQL's programs.
+node, and the second is another worker on the same host. Needs the `bench` extra, and PostgreSQL's
+programs.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import multiprocessing
 import os
 import random
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from multiprocessing.connection import Connection as Pipe
@@ -28,11 +27,10 @@ from urllib.parse import urlsplit
 from dengine_sm_postgres._local import LocalServer
 
 from benchmarks.measure import command_line, compare
-from benchmarks.orm import Order, OrmStore, Shop, ShopStore, fields_of, fill
-from dengine_sm import connect, connect_async
+from benchmarks.orm import OrmStore, Shop, ShopStore, fill
+from dengine_sm import connect
 
 ORDERS, ROUND_S = 20_000, 0.5
-_CALLERS = 100
 _ROWS = {
     "get": "get by key",
     "stale": "the same, with a staleness of 1 s",
@@ -68,28 +66,6 @@ def _serve_worker(pipe: Pipe, url: str, orders: int, round_s: float) -> None:
         pipe.send(None)
         while kind := pipe.recv():
             pipe.send(_rate(calls[kind], orders, round_s))
-
-
-async def _write_together(pipe: Pipe, url: str, round_s: float) -> None:
-    async def write(end_s: float) -> int:
-        calls = 0
-        while time.perf_counter() < end_s:
-            number = next(_numbers)
-            await shop.execute(Shop.place, number, [Order(**fields_of(number))])
-            calls += 1
-        return calls
-
-    async with connect_async(Shop, url) as shop:
-        pipe.send(None)
-        while callers := await asyncio.to_thread(pipe.recv):
-            start = time.perf_counter()
-            calls = await asyncio.gather(*(write(start + round_s) for _ in range(callers)))
-            pipe.send(sum(calls) / (time.perf_counter() - start))
-
-
-def _serve_host(pipe: Pipe, url: str, round_s: float) -> None:
-    """Measure the writes of as many callers as the pipe names."""
-    asyncio.run(_write_together(pipe, url, round_s))
 
 
 def _main_of(cache: Path, serve: Callable[..., None], *arguments: object) -> None:
@@ -141,18 +117,6 @@ def _compare_calls(root: Path, url: str, orders: int, round_s: float) -> None:
     orm.close()
 
 
-def _compare_hosts(root: Path, urls: Sequence[str], round_s: float) -> None:
-    """Three hosts share one log; a single host has another, so that no idle node follows it."""
-    with ExitStack() as stack:
-        one, *three = (
-            stack.enter_context(process(root / f"host-{number}", _serve_host, url, round_s))
-            for number, url in enumerate([urls[0], *[urls[1]] * 3])
-        )
-        shares = [len(range(_CALLERS)[number::3]) for number in range(3)]
-        title = f"three hosts writing, {_CALLERS} callers in all"
-        compare(title, partial(ask, three, shares), partial(ask, [one], [_CALLERS]), "one host")
-
-
 @contextmanager
 def postgres(directory: Path, *names: str) -> Iterator[list[str]]:
     """Start a server, and yield the URLs of some new databases in it."""
@@ -171,9 +135,8 @@ def postgres(directory: Path, *names: str) -> Iterator[list[str]]:
 
 def run(directory: Path, orders: int = ORDERS, round_s: float = ROUND_S) -> None:
     """Print the rates of each row; the writes come last, because they add orders."""
-    with postgres(directory, "calls", "one", "three") as urls:
-        _compare_calls(directory, urls[0], orders, round_s)
-        _compare_hosts(directory, urls[1:], 4 * round_s)
+    with postgres(directory, "calls") as [url]:
+        _compare_calls(directory, url, orders, round_s)
 
 
 def main() -> None:

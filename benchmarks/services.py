@@ -1,6 +1,6 @@
 """The booking endpoint of examples/tickets, against the same on SQLAlchemy with PostgreSQL.
 
-    python -m benchmarks.services [--workers 1 3] [--bookings 2000] [--scratch DIR]
+    python -m benchmarks.services [--workers 1 3] [--bookings 1000] [--scratch DIR]
 
 Both run under uvicorn, sync each commit, and write a receipt after it. A round ends with its last
 receipt. Needs the `dev` and `bench` extras, the PostgreSQL plugin and the server's programs.
@@ -35,7 +35,7 @@ from dengine_sm.cli._app import run_async
 from dengine_sm.errors import ConfigError
 
 _ROOT = Path(__file__).parents[1]
-_CLIENTS, _REQUESTS, _SEATS = 100, 2000, 500
+_CLIENTS, _REQUESTS, _SEATS = 100, 1000, 500
 _WORKERS = (1, 3)
 _PATIENCE_S = 120
 

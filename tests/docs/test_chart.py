@@ -1,4 +1,4 @@
-"""The chart and the tables of ratios show what benchmarks/ratios.csv holds."""
+"""The chart and the tables show what benchmarks/ratios.csv and figures.json hold."""
 
 import runpy
 from pathlib import Path
@@ -8,7 +8,7 @@ chart = runpy.run_path(str(BENCHMARKS / "chart.py"))
 
 
 def test_the_chart_and_the_tables_match_the_data():
-    texts = chart["generated"](chart["read_rows"]())
+    texts = chart["generated"](chart["read_rows"](), chart["read_figures"]())
 
     stale = [path.name for path, text in texts.items() if path.read_text("utf-8") != text]
 
@@ -21,10 +21,10 @@ def test_the_output_of_a_benchmark_is_entered(capsys):
         compare(title, lambda: 1234, lambda: 4936, "peer 1.0", rounds=1)
     rows = chart["read_rows"]()
 
-    unknown = chart["enter"](rows, capsys.readouterr().out, "9.9")
+    unknown = chart["enter"](rows, {}, capsys.readouterr().out, "9.9")
 
     assert unknown == ["no such row"]
-    texts = {path.name: text for path, text in chart["generated"](rows).items()}
+    texts = {path.name: text for path, text in chart["generated"](rows, {}).items()}
     assert "| 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["benchmarks.md"]
     assert "bookings, 1 worker: 0.25" in texts["README.md"]
     assert ">0.25</text>" in texts["ratios.svg"]
@@ -33,7 +33,21 @@ def test_the_output_of_a_benchmark_is_entered(capsys):
 def test_a_count_is_entered():
     rows = chart["read_rows"]()
 
-    chart["enter"](rows, "an idle host: connections      count 7\n", "9.9")
+    chart["enter"](rows, {}, "an idle host: connections      count 7\n", "9.9")
 
-    texts = {path.name: text for path, text in chart["generated"](rows).items()}
+    texts = {path.name: text for path, text in chart["generated"](rows, {}).items()}
     assert "| connections | 7 | 9.9 |" in texts["benchmarks.md"]
+
+
+def test_a_reported_row_replaces_the_one_with_its_name(capsys):
+    report = runpy.run_path(str(BENCHMARKS / "measure.py"))["report"]
+    figures = {"apply": {name: {"Chunks of 1": "1/s", "Release": "0.1"} for name in "ab"}}
+    report("apply", "a", {"Chunks of 1": "2,000/s"})
+
+    chart["enter"]([], figures, capsys.readouterr().out, "9.9")
+
+    generated = chart["generated"](chart["read_rows"](), figures)
+    page = {path.name: text for path, text in generated.items()}["choose-a-backend.md"]
+    head = "| Backend | Chunks of 1 | Release |\n|---|---:|---:|\n"
+    assert head + "| a | 2,000/s | 9.9 |\n| b | 1/s | 0.1 |\n" in page
+    assert chart["of_other_releases"]([], figures, "9.9") == ["apply"]
