@@ -17,7 +17,7 @@ from dengine_sm.application._containers import indexes
 from dengine_sm.application._containers.identity_map import Tracked
 from dengine_sm.application._containers.layout import Column
 from dengine_sm.application._types import records
-from dengine_sm.application._types.sort_keys import sort_key
+from dengine_sm.application._types.sort_keys import plain_tuple_key, sort_key
 from dengine_sm.application._types.values import type_of
 
 
@@ -154,3 +154,23 @@ def test_the_validators_of_a_record_and_of_those_in_it_run_for_each_value():
     for value in bad, Part(1, bad), Part(1, [bad]):
         with pytest.raises(ValueError, match="must be > 0"):
             records.validate(value)
+
+
+@pytest.mark.parametrize(
+    "key", [tuple[int, str], tuple[int, ...], tuple[Level, Color], tuple[int | None, float], Seat]
+)
+def test_a_repeated_bound_has_the_outcome_of_a_first_one(key):
+    value = type_of(class_of("dataclass", {"a": int, "b": str}), {})
+    orders = indexes.orders_of(indexes.Declared.of([("a", "b")], []), type_of(key, {}), value)
+    bounds = [(), *product(PARTS), *product(PARTS, repeat=2), (1, "a", 1), (1,) * 9, [1, "a"]]
+
+    for order in orders.values():
+        expected = [outcome(attrs.evolve(order).bound, one) for one in bounds]
+        assert {bytes, str} == {*map(type, expected)}
+        assert expected * 2 == [outcome(order.bound, one) for one in bounds * 2]
+
+
+def test_the_kept_sort_keys_of_integers_are_those_of_the_general_rule():
+    parts = [*range(-2, 5000), "", "1", 1 << 120]
+
+    assert [sort_key((1, one)) for one in parts * 2] == [plain_tuple_key((1, x)) for x in parts * 2]

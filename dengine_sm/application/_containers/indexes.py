@@ -21,6 +21,7 @@ from dengine_sm.application._types.sort_keys import (
     first_bytes,
     joined,
     parse,
+    plain_tuple_key,
     sort_key,
 )
 from dengine_sm.application._types.stored_sort_keys import SEVERAL, Tuples, key_of, sortable_at
@@ -66,6 +67,10 @@ class Order:
     """The classes of the lookups that need neither a conversion nor a check."""
     _has_plain_tuples: bool = attrs.field(init=False, eq=False, repr=False)
     """Whether a tuple of integers and text is stored as it is given."""
+    _plain_bounds: set[tuple[type, ...]] = attrs.field(
+        init=False, eq=False, repr=False, factory=set
+    )
+    """The classes in each such short tuple that has passed as a bound, which only they decide."""
 
     @_plain.default
     def _plain_classes(self) -> frozenset[type]:
@@ -119,7 +124,7 @@ class Order:
         if not self.is_compound and type(parts[0]) in _PLAIN:
             return {sort_key(parts[0]): self.is_unique}
         if self.is_compound and _PLAIN.issuperset(map(type, parts)):
-            return {sort_key(tuple(parts)): self.is_unique}
+            return {plain_tuple_key(parts): self.is_unique}
         rows: Iterable[Sequence[Any]] = [parts]
         if not _SEVERAL.isdisjoint(map(type, parts)):
             rows = product(*(one if type(one) in _SEVERAL else [one] for one in parts))
@@ -151,7 +156,7 @@ class Order:
         if type(given) in self._plain:
             return sort_key(given)
         if self._has_plain_tuples and type(given) is tuple and _PLAIN.issuperset(map(type, given)):
-            return sort_key(given)
+            return plain_tuple_key(given)
         return self._as_stored(self._own_key(given))
 
     def _own_key(self, given: Any) -> bytes:
@@ -165,9 +170,14 @@ class Order:
         """Return the sort key of what a caller looks for; raise TypeError for the wrong kind."""
         if type(given) in self._plain:
             return sort_key(given)
+        classes = tuple(map(type, given)) if type(given) is tuple else None
+        if classes in self._plain_bounds:
+            return plain_tuple_key(given)
         key = self._own_key(given)
         if not self._is_comparable(parse(key)[0]):
             raise TypeError(f"expected {self._expected()}, observed {given!r:.80}")
+        if self._has_plain_tuples and classes and len(classes) <= 8 and _PLAIN.issuperset(classes):
+            self._plain_bounds.add(classes)
         return self._as_stored(key)
 
     def prefix(self, leading: Sequence[Any]) -> bytes:

@@ -7,6 +7,7 @@ bytes, datetimes, dates, times, durations, UUIDs, enum members (by name; see `en
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
@@ -26,6 +27,8 @@ TUPLE = b"\x50"
 _MICROSECOND = timedelta(microseconds=1)
 _INVERTED = bytes(range(255, -1, -1))
 _SHORT_INTEGER = 10**30
+_KEPT_INTEGERS = 4096
+"""The leading parts of tuple keys are mostly small numbers, which many rows share."""
 _BIAS = 1 << 31
 _SHORT_STARTS = [b"\x14" + (_BIAS + digits).to_bytes(4) for digits in range(31)]
 """How the sort key of a short positive integer begins, by the number of its digits."""
@@ -88,6 +91,24 @@ def sort_key(value: Any) -> bytes:
     if isinstance(value, Member):
         return b"\x40" + sort_key(value.names)
     return _time(value)
+
+
+class _PartKeys(dict[int | str, bytes]):
+    """The sort keys of integers and text; those of small integers are kept."""
+
+    def __missing__(self, part: int | str) -> bytes:
+        key = sort_key(part)
+        if type(part) is int and 0 <= part < _KEPT_INTEGERS:
+            self[part] = key
+        return key
+
+
+_part_key = _PartKeys().__getitem__
+
+
+def plain_tuple_key(parts: Iterable[int | str]) -> bytes:
+    """Return the sort key of a tuple whose items have exactly the class `int` or `str`."""
+    return b"%b%b\0" % (TUPLE, b"".join(map(_part_key, parts)))
 
 
 def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
