@@ -123,6 +123,38 @@ def test_keys_in_order_write_few_bytes_and_leave_few_pages(keys):
     assert len(rows) < 100
 
 
+class Journal(Machine):
+    lines: Table[int, str]
+
+    @command
+    def write(self, keys: list[int | None]) -> list[int]:
+        """Set some keys, delete the negative ones, and generate one for each None."""
+        generated = []
+        for key in keys:
+            if key is None:
+                generated.append(self.lines.add(""))
+            elif key < 0:
+                del self.lines[-key]
+            else:
+                self.lines[key] = ""
+        return generated
+
+
+def test_a_generated_key_is_above_the_stored_and_the_deferred_ones():
+    journal = Journal()
+
+    assert journal.write([None, 2, None, 50, 7, None, None, 90]) == [1, 3, 51, 52]
+    assert journal.write([8, None, 200, -200, None, 300, None]) == [91, 201, 301]
+
+
+def test_generated_keys_leave_the_entries_deferred(monkeypatch):
+    batches, add = [], Tree.add
+    monkeypatch.setattr(Tree, "add", lambda tree, *new: (batches.append(len(new)), add(tree, *new)))
+
+    assert Journal().write([None] * 100) == [*range(1, 101)]
+    assert batches == [100]
+
+
 @dataclass(frozen=True)
 class Tagged:
     name: str

@@ -271,10 +271,16 @@ class Additions(list[bytes]):
     A command that adds many rows then writes each leaf once, and not once for each entry.
     """
 
-    __slots__ = ("_prefix", "_rows")
+    __slots__ = ("_compared", "_highest", "_prefix", "_rows")
 
     def __init__(self, rows: Overlay, prefix: bytes) -> None:
         self._rows, self._prefix = rows, prefix
+        self._highest, self._compared = b"", 0
+
+    def highest(self) -> bytes:
+        """Return the highest entry; each one is compared only once."""
+        self._highest, self._compared = max([self._highest, *self[self._compared :]]), len(self)
+        return self._highest
 
     def __call__(self) -> None:
         """Add the entries to the tree."""

@@ -300,12 +300,22 @@ class Table(MappingContainer[K, V]):
             raise TypeError("expected a Table with int keys, to generate one")
         key = self._last_key() + 1
         # Only a key that was not generated can be this high, so usually no row is read.
-        if highest := next(self._walk("", self._orders[""].key(key), END, True), None):
-            key = self._keys.unpack(highest[2][0]) + 1
+        if self._reaches(sort := self._orders[""].key(key)):
+            key = self._keys.unpack(next(self._walk("", sort, END, True))[2][0]) + 1
         if self._pending:
             raise NotInForceError(self._pending)
         self._rows.update({layout.last_key_row(self._key): encode(key)})
         return key
+
+    def _reaches(self, sort: bytes) -> bool:
+        """Tell whether a sort key is at least this high; deferred entries stay deferred."""
+        rows = self._rows
+        if (prefix := self._trees()[0].get("")) is None:
+            return False
+        waiting = cast("Additions | None", rows.deferred.get(prefix))
+        if waiting and waiting.highest() >= sort:
+            return True
+        return any(Tree(prefix, rows.get, {}, rows.fail).walk(sort, END))
 
     def _has_numbers(self) -> bool:
         return [one.kind for types in self._orders[""].types for one in types] == ["int"]
@@ -352,12 +362,12 @@ class Table(MappingContainer[K, V]):
             value: the one in the item, if it is at hand.
             later: gets the checks of unique indexes, which are otherwise made now.
         """
-        rows = self._rows
+        rows, in_force = self._rows, self._in_force
         header = rows.get(self._key) or _EMPTY
         (length,), rest = _LENGTH.unpack_from(header), header[_LENGTH.size :]
         trees, unready = _trees_in(rest)
         changes: Changes = {}
-        for name in ("", *self._in_force):
+        for name in ("", *in_force):
             if name not in trees:
                 trees = {**trees, name: self._new_prefix(changes)}
                 rest = encode([trees, unready])
@@ -366,10 +376,10 @@ class Table(MappingContainer[K, V]):
         item = item and [stored_key or item[0], self._values.replacing(item[1], packed)]
         changes[key] = None if item is None else layout.encode_strings(item)
         # As it is stored, since that is what a later change removes from the indexes.
-        before = self._index_keys(packed, self._in_force) if packed else {}
-        after = self._index_keys(item[1], self._in_force, value) if item else {}
+        before = self._index_keys(packed, in_force) if packed and in_force else {}
+        after = self._index_keys(item[1], in_force, value) if item and in_force else {}
         added: list[tuple[bytes, bytes]] = []
-        for name in self._in_force:
+        for name in in_force:
             was, now, prefix = before.get(name, {}), after.get(name, {}), trees[name]
             if was == now:
                 continue
