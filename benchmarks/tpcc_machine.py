@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
+from operator import attrgetter
 from typing import Any
 
 from benchmarks import tpcc_workload as tpcc
@@ -87,9 +88,11 @@ class Wholesale(Machine):
     def load(self, name: str, rows: list[tpcc.Row]) -> None:
         """Store some initial rows of a table."""
         target, fields = getattr(self, name), tpcc.TABLES[name][1]
-        for row in rows:
-            key = tuple(getattr(row, one) for one in fields) or (target.next_key(),)
-            target[key if len(key) > 1 else key[0]] = row
+        if fields:
+            target.update(zip(map(attrgetter(*fields), rows), rows, strict=True))
+        else:
+            for row in rows:
+                target.add(row)
 
     @query
     def dump(self, name: str) -> list[tpcc.Row]:
