@@ -3,7 +3,8 @@
 The identity map decodes a mutable value once per call, and returns the same object for each later
 read. When the outermost command ends, the map is flushed: each tracked value is encoded again, and
 stored if its row differs. A flat value, whose parts cannot change, is first compared with the
-objects that it held, which usually tells without encoding it.
+objects that it held, which usually tells without encoding it. Those objects are immutable, so
+queries share them through a cache, and each builds its own value of them instead of decoding a row.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ Slot: TypeAlias = tuple[bytes, Any]
 
 _SWEPT = 64
 """A query evicts the values that it no longer uses each time it has loaded this many."""
+_MOST_CACHED = 2048
+"""A query decodes at most so many rows into the cache: a scan would only evict useful ones."""
 _MANY_HELD, _MANY_COMPARISONS = 100, 200_000
 """A command that holds so many rows gets a warning after its lookups have compared so many."""
 _QUADRATIC = (
@@ -52,10 +55,15 @@ class Tracked:
     __slots__ = ("column", "contents", "row", "save", "value")
 
     def __init__(
-        self, value: Any, row: bytes, column: Column, save: Callable[[Any, Any], object]
+        self,
+        value: Any,
+        row: bytes,
+        column: Column,
+        save: Callable[[Any, Any], object],
+        contents: Any = None,
     ) -> None:
         self.value, self.row, self.column, self.save = value, row, column, save
-        self.contents = column.contents.take(value) if column.contents else None
+        self.contents = contents or (column.contents.take(value) if column.contents else None)
         """The objects that a flat value held when it was equal to its row."""
 
     def has_changed(self) -> bool:
@@ -91,7 +99,7 @@ class IdentityMap:
 
         Each has a watch and the number of lookups before its first one; None after each read.
         """
-        self._lookups = self._comparisons = 0
+        self._lookups = self._comparisons = self._misses = 0
         self._has_stored = False
         self.orders: dict[bytes, Mapping[str, Order]] = {}
         """For each table, the orders that its lookups depend on."""
@@ -115,12 +123,25 @@ class IdentityMap:
     ) -> Any:
         """Return the value of a row: the same object until the command ends."""
         tracked = self._note(slot) if self._calls else self._held.get(slot)
-        if tracked is None:
-            tracked = self._held[slot] = Tracked(column.unpack(row), row, column, save)
-            if (recent := self.recent) is not None and tracked.contents is not None:
-                if len(recent) == _SWEPT:
-                    self._sweep(recent)
-                recent.append(slot)
+        if tracked is not None:
+            return tracked.value
+        recent = self.recent
+        # A command mostly replaces the rows that it reads, so only queries use the cache.
+        cache = (
+            column.contents_cache if recent is not None and self._misses < _MOST_CACHED else None
+        )
+        if cache and (contents := cache.get((column, row))):
+            tracked = Tracked(column.contents.rebuild(contents), row, column, save, contents)  # type: ignore[misc, union-attr]  # a column with this cache has both
+        else:
+            tracked = Tracked(column.unpack(row), row, column, save)
+            if cache:
+                cache.put((column, row), tracked.contents)
+                self._misses += 1
+        self._held[slot] = tracked
+        if recent is not None and tracked.contents is not None:
+            if len(recent) == _SWEPT:
+                self._sweep(recent)
+            recent.append(slot)
         return tracked.value
 
     def _sweep(self, recent: list[Slot]) -> None:
@@ -220,7 +241,7 @@ class IdentityMap:
     def flush(self, *, for_query: bool = False) -> None:
         """Store the values that have changed, check the constraints, and empty the map."""
         held, self._held, self._indexed = self._held, {}, {}
-        self.recent, self._comparisons = [] if for_query else None, 0
+        self.recent, self._comparisons, self._misses = [] if for_query else None, 0, 0
         try:
             for (_, place), tracked in held.items():
                 try:

@@ -129,18 +129,26 @@ class Cache:
         self._older: dict[Any, Any] = {}
         self._bytes = 0
 
+    def get(self, key: tuple[Any, bytes], default: Any = None) -> Any:
+        """Return what was stored for a reader and a row, or the default."""
+        value = self._newer.get(key, default)
+        if value is default and (value := self._older.get(key, default)) is not default:
+            self.put(key, value)
+        return value
+
+    def put(self, key: tuple[Any, bytes], value: Any) -> None:
+        """Store something for a reader and a row."""
+        self._newer[key] = value
+        self._bytes += len(key[1]) + _OBJECT_BYTES
+        if self._bytes > _CACHE_BYTES // 2:
+            self._older, self._newer, self._bytes = self._newer, {}, 0
+
     def cached(self, decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
         """Return a function that decodes a row only if it has not lately."""
 
         def lookup(row: bytes) -> Any:
-            key = decode, row
-            value = self._newer.get(key, self)
-            if value is self:
-                value = self._older.get(key, self)
-                self._newer[key] = value = decode(row) if value is self else value
-                self._bytes += len(row) + _OBJECT_BYTES
-                if self._bytes > _CACHE_BYTES // 2:
-                    self._older, self._newer, self._bytes = self._newer, {}, 0
+            if (value := self.get(key := (decode, row), self)) is self:
+                self.put(key, value := decode(row))
             return value
 
         return lookup
@@ -171,6 +179,8 @@ class Column:
         """Newer code has extended the type; otherwise such fields are about to be dropped."""
         self.contents: Contents | None = None
         """See `Type.contents`."""
+        self.contents_cache: Cache | None = None
+        """Has the contents of the mutable values that queries have read, if they can be rebuilt."""
         self.type: Type | None = None
         """Of the values; None for the node's own containers."""
         self.unpack = cache.cached(self._unpack) if cache else self._unpack

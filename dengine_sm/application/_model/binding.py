@@ -124,6 +124,8 @@ class Binding:
         column.stored, column.is_behind = stored, bool(self.unknown or self._omitted)
         column.marked = own if is_marked else None
         column.contents, column.type = type_.contents, type_
+        if type_.contents and type_.contents.rebuild and not is_marked:
+            column.contents_cache = self._cache
         return column
 
     def _decode_earlier(

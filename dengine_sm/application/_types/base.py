@@ -47,6 +47,8 @@ class Contents:
     """Tells whether a value still has the very objects that `take` has listed."""
     field_count: int = 0
     """How many of the first objects are the fields of a record, each of which is stored."""
+    rebuild: Convert | None = None
+    """Makes a new value of what `take` has listed for one that was just decoded."""
 
     def differ(self, value: Any, before: tuple[Any, ...]) -> bool:
         """Tell whether a field has changed in a way that every encoding shows; False if unsure."""

@@ -145,15 +145,23 @@ def record_encoder(
 
 def record_decoder(cls: type, fields: Fields, general: Convert, *, caches_hash: bool) -> Convert:
     """Return the decoder of a dataclass or attrs class."""
-    is_plain = inspect.getattr_static(cls, "__setattr__") is object.__setattr__
-    body = f"""
+    start = f"""
     {_read(fields, f"type(given) is not dict or len(given) != {len(fields)}", "given[k#]")}
-    {_converted(fields)}
+    {_converted(fields)}"""
+    return _record_builder(cls, fields, start, caches_hash, general=general)
+
+
+def _record_builder(
+    cls: type, fields: Fields, start: str, caches_hash: bool, **variables: Any
+) -> Convert:
+    """Return a function that makes a record, given the source that reads its fields."""
+    is_plain = inspect.getattr_static(cls, "__setattr__") is object.__setattr__
+    body = f"""{start}
     record = new(cls)
     {_each(fields, "record.a# = v#" if is_plain else "assign(record, n#, v#)", "; ")}
     {"assign(record, '_attrs_cached_hash', None)" if caches_hash else ""}
     return record"""
-    return _function(body, fields, cls=cls, general=general)
+    return _function(body, fields, cls=cls, **variables)
 
 
 def model_encoder(
@@ -177,7 +185,8 @@ def model_decoder(cls: type, fields: Fields, general: Convert) -> Convert:
     elif len(given) == {len(fields) + 1} and is_names(given.get({UNSET!r})):
         is_set = set(names.difference(map(name_of, given[{UNSET!r}])))
     else:
-        return general(given)"""
+        return general(given)
+    {_converted(fields)}"""
     names = {key: name for name, key, _ in fields}
     return _model_builder(cls, fields, start, general=general, name_of=names.get, is_names=is_names)
 
@@ -188,7 +197,8 @@ def model_copier(cls: type, fields: Fields, general: Convert) -> Convert:
     {_read_model(fields)}
     is_set = {{*given.__pydantic_fields_set__}}
     if is_set != names:
-        is_set &= names"""
+        is_set &= names
+    {_converted(fields)}"""
     return _model_builder(cls, fields, start, general=general)
 
 
@@ -198,7 +208,6 @@ def _model_builder(cls: Any, fields: Fields, start: str, **variables: Any) -> Co
     if not cls.__pydantic_root_model__:
         slots |= {"__pydantic_extra__": "None", "__pydantic_private__": "None"}
     body = f"""{start}
-    {_converted(fields)}
     model = new(cls)
     {"; ".join(f"set{name}(model, {value})" for name, value in slots.items())}
     return model"""
@@ -229,6 +238,23 @@ def record_contents(names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any],
     except AttributeError:
         return False"""
     return _function(take, fields), _function(are_same, fields, "given, before")
+
+
+def record_rebuilder(cls: type, names: Iterable[str], *, caches_hash: bool) -> Convert:
+    """Return `Contents.rebuild` for a dataclass or attrs class that has only fields."""
+    fields = [(name, name, type) for name in names]
+    start = f"""
+    {_each(fields, "v#, ", "")}_, _ = given"""
+    return _record_builder(cls, fields, start, caches_hash)
+
+
+def model_rebuilder(cls: type, names: Iterable[str]) -> Convert:
+    """Return `Contents.rebuild` for a model that has only fields."""
+    fields = [(name, name, type) for name in names]
+    start = f"""
+    {_each(fields, "v#, ", "")}was_set, = given
+    is_set = {{*was_set}}"""
+    return _model_builder(cls, fields, start)
 
 
 def model_contents(cls: type, names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:

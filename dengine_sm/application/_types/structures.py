@@ -340,7 +340,10 @@ class Record(Structure):
         return records.compared(self.cls)
 
     def _contents(self) -> Contents:
-        return Contents(*generated.record_contents(self.attributes), len(self.attributes))
+        cls, names, rebuild = self.cls, self.attributes, None
+        if records.post_init_of(cls) is None:  # it may set attributes that are no fields
+            rebuild = generated.record_rebuilder(cls, names, caches_hash=records.caches_hash(cls))
+        return Contents(*generated.record_contents(names), len(names), rebuild)
 
     def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
         cls, check, build = self.cls, checker(self.cls), records.builder_of(self.cls)
@@ -449,7 +452,9 @@ class Model(Structure):
     def _contents(self) -> Contents | None:
         if not pydantic_support.has_only_fields(self.cls):
             return None
-        return Contents(*generated.model_contents(self.cls, self.attributes), len(self.attributes))
+        cls, names = self.cls, self.attributes
+        rebuild = generated.model_rebuilder(cls, names)
+        return Contents(*generated.model_contents(cls, names), len(names), rebuild)
 
     def _copier(self, round_trip: generated.Convert) -> generated.Convert:
         if not pydantic_support.has_only_fields(self.cls):
