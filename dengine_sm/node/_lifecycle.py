@@ -316,6 +316,8 @@ class MachineManager:
             level: of the log output.
         """
         logger.log(level, "rebuilding the state: %s", reason)
+        if self.machine is not None and self._directory.state is not None:
+            await in_thread(unseal, self._directory.state)  # in case of a kill before the switch
         async with self._building:
             await self._begin_rebuild(reason, until)
 

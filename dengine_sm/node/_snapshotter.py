@@ -38,6 +38,7 @@ from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._trial_install import Trials
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+from dengine_sm.storage._machine import damage_in
 
 _POLL_S = 0.5
 _RETRY_S = 30.0
@@ -132,6 +133,8 @@ class Snapshotter:
             earlier, last = last, self._log.last_log_id
             pause_s = until_tick(_POLL_S * (2 if last == earlier else 1))
             self._require_in_place()
+            if damage := damage_in(self._manager.machine):  # an idle node would not notice
+                self._on_damage(damage)
             if self._manager.is_rebuilding or self._writing.locked() or not self._is_due():
                 continue
             try:

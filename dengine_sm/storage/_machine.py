@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
-from dengine_sm.errors import DEngineError, SnapshotError, StorageError
+from dengine_sm.errors import CorruptionError, DEngineError, SnapshotError, StorageError
 from dengine_sm.snapshots import write_blocks
 from dengine_sm.storage._checks import CompleteRows
 from dengine_sm.storage._descriptors import StateFiles
@@ -22,6 +22,8 @@ from dengine_sm.storage.engine import Engine, shared_reader_method
 Blame: TypeAlias = Callable[[Mapping[bytes, Any]], DEngineError | None]
 AppliedIn: TypeAlias = Callable[[bytes | None], LogId]
 """Reads the id from the row `STATE`, or raises ValueError."""
+
+_SCRUB_POLL_S = 0.05
 
 
 class Storage:
@@ -161,7 +163,16 @@ class MachineOnEngine(BaseStateMachine):
                     yield encode(block)
 
         # Stopping waits for the view, perhaps on the event loop: the thread has to close it.
-        return await write_blocks(new_snapshot_dir / SNAPSHOT_FILE, blocks(), release=view.close)
+        path = new_snapshot_dir / SNAPSHOT_FILE
+        checksum = await write_blocks(path, blocks(), release=view.close)
+        # The log is purged for this snapshot, so its state has to pass the whole check first.
+        if isinstance(store := self._storage.store, StoredEngine):
+            while store.is_scrubbing:
+                await asyncio.sleep(_SCRUB_POLL_S)
+                if not self._storage.is_open:
+                    raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
+            store.require_sound()
+        return checksum
 
     async def apply_snapshot_from_file(
         self, metadata: SnapshotMetadata, snapshot_path: Path
@@ -178,3 +189,9 @@ class MachineOnEngine(BaseStateMachine):
                 self._storage.store.write(rows)
 
         install_rows(directory / SNAPSHOT_FILE, write, self._applied_in, metadata.last_included)
+
+
+def damage_in(machine: object) -> CorruptionError | None:
+    """Return what the background check of any state machine has found."""
+    store = machine._storage.store if isinstance(machine, MachineOnEngine) else None
+    return store.damage if isinstance(store, StoredEngine) else None

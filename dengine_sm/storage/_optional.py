@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 
 
@@ -11,6 +11,16 @@ class SupportsSealing(Protocol):
 
     def skip_next_check(self) -> None:
         """Let the next `open` omit its checks: the files are as a clean stop left them."""
+
+
+class SupportsLateCheck(Protocol):
+    """A sealing engine that raises on a damaged page, and never crashes; see `has_checksums`."""
+
+    def is_as_written(self) -> bool:
+        """Tell in constant time that nothing else has changed the files; the engine is not open."""
+
+    def check_pages(self, is_closing: Callable[[], bool]) -> None:
+        """Do what `open` has omitted, in a thread beside the writes; return early if asked to."""
 
 
 class SupportsLockFiles(Protocol):

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from io import FileIO
 from itertools import count
 from pathlib import Path
 from struct import Struct
@@ -23,8 +24,8 @@ from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
 from dengine_sm.storage._catalog import OTHER_ROWS, Cataloged, build_catalog, has_catalog
-from dengine_sm.storage._checks import CompleteRows, is_sealed, scrub, seal, unseal
-from dengine_sm.storage._optional import SupportsLockFiles, SupportsSealing
+from dengine_sm.storage._checks import CompleteRows, mark_open, may_check_later, scrub, seal, unseal
+from dengine_sm.storage._optional import SupportsLateCheck, SupportsSealing
 from dengine_sm.storage._rows import DATA, STATE, look_up_all
 from dengine_sm.storage.engine import Engine, View
 
@@ -111,22 +112,22 @@ class StoredEngine:
         self._users: list[None] = []
         """An item for each call; `append` and `pop` are atomic."""
         self._views: _OpenViews = {}
-        locking = offered(engine, SupportsLockFiles)
-        self._lock_files = () if locking is None else locking.lock_files
         self.max_key_bytes = engine.max_key_bytes
         self._to_seal: Path | None = None
         """The engine's directory, unless it takes no seal or may be damaged."""
+        self._mark: tuple[Path, FileIO] | None = None
+        """That directory, and what `mark_open` has returned."""
         self._scrubbing: threading.Thread | None = None
-        self._damage: CorruptionError | None = None
+        self.damage: CorruptionError | None = None
         """What the scrub has found; from then on, only rows that are present are read."""
 
     def open_checked(self, directory: Path, complete_rows: CompleteRows) -> None:
-        """Open the engine with a catalog, and check all rows: in the background if it is sealed."""
+        """Open the engine with a catalog, and check it: in the background if it is unchanged."""
         sealing = offered(self._engine, SupportsSealing)
-        was_sealed = sealing is not None and is_sealed(directory, self._lock_files)
+        checks_later = sealing is not None and may_check_later(directory, self._engine)
         if sealing is not None:
             unseal(directory)
-            if was_sealed:
+            if checks_later:
                 sealing.skip_next_check()
         self.open()
         try:
@@ -135,13 +136,15 @@ class StoredEngine:
                 build_catalog(self._engine)
             cataloged = Cataloged(self._engine)
             self._rows, self._get = cataloged, cataloged.get
-            if had_catalog and not was_sealed:
+            if had_catalog and not checks_later:
                 self.check(directory, complete_rows)
         except BaseException:
             self.close()
             raise
-        self._to_seal = None if sealing is None else directory
-        if was_sealed:
+        if sealing is not None:
+            self._to_seal, mark = directory, mark_open(directory)
+            self._mark = None if mark is None else (directory, mark)
+        if checks_later:
             self._scrubbing = threading.Thread(
                 target=self._scrub,
                 args=(directory, complete_rows),
@@ -158,20 +161,35 @@ class StoredEngine:
     def _scrub(self, directory: Path, complete_rows: CompleteRows) -> None:
         try:
             with engine_errors(directory, "check the state"):
+                self._check_pages()
                 scrub(self.view, complete_rows, directory)
         except NotRunningError:
             return
         except DEngineError as exc:
             logger.error("the background check of the state has failed: %s", exc)
             self._to_seal = None
+            unseal(directory)
             if isinstance(exc, CorruptionError):
-                self._damage = exc
+                self.damage = exc
         else:
             logger.info("%s: the background check has found all rows", directory)
 
+    def _check_pages(self) -> None:
+        if (late := offered(self._engine, SupportsLateCheck)) is not None:
+            self._enter()
+            try:
+                late.check_pages(lambda: self._get is refuse)
+            finally:
+                self._users.pop()
+
+    @property
+    def is_scrubbing(self) -> bool:
+        """Whether the background check may still find damage."""
+        return (thread := self._scrubbing) is not None and thread.is_alive()
+
     def open(self) -> None:
         """Open the engine."""
-        self._damage = self._to_seal = None
+        self.damage = self._to_seal = None
         self._engine.open()
         try:
             with closing(self._engine.view()) as view:
@@ -197,16 +215,21 @@ class StoredEngine:
         if self._scrubbing is not None:
             self._scrubbing.join()
         directory, self._to_seal, self._scrubbing = self._to_seal, None, None
+        mark, self._mark = self._mark, None
+        if mark is not None:
+            unseal(mark[0])
+            mark[1].close()
         self._engine.close()
         if directory is not None:
-            seal(directory, self._lock_files)
+            seal(directory, self._engine)
 
-    def _require_sound(self) -> None:
-        if self._damage is not None:
-            raise CorruptionError(str(self._damage), path=self._damage.path)
+    def require_sound(self) -> None:
+        """Raise what the scrub has found."""
+        if self.damage is not None:
+            raise CorruptionError(str(self.damage), path=self.damage.path)
 
     def _enter(self) -> None:
-        self._require_sound()
+        self.require_sound()
         self._users.append(None)
         if self._get is refuse:
             self._users.pop()
@@ -231,8 +254,8 @@ class StoredEngine:
         finally:
             users.pop()
         if stored is None:
-            if self._damage is not None:
-                self._require_sound()
+            if self.damage is not None:
+                self.require_sound()
             return None
         if not self._adds_checksums:
             return stored[start:]
@@ -262,7 +285,7 @@ class StoredEngine:
 
     def view(self) -> View:
         """Pin the present state."""
-        self._require_sound()
+        self.require_sound()
         view = _StoredView(self._adds_checksums, self._views)  # from now on, `close` waits for it
         try:
             if self._get is refuse:

@@ -67,6 +67,11 @@ class Engine(Reader, Protocol):
     a method `skip_next_check()`. A clean stop then records checksums of these files. If they match
     at the next start, the node calls that method before `open`, which may omit its own checks, and
     reads all rows in the background.
+
+    If it also raises on any damaged page, and never crashes, it may add two more methods, so that
+    a start after a kill does the same. `is_as_written()` is called before `open`, and tells in
+    constant time that nothing but the engine has changed its files. `check_pages(is_closing)` does
+    the omitted checks in a thread beside the writes, and returns early once `is_closing()` is true.
     """
 
     def __init__(self, directory: Path) -> None:

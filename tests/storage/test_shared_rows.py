@@ -18,7 +18,7 @@ from dengine_sm.kv import MemoryEngine
 from dengine_sm.node._shared_rows import open_shared_rows
 from dengine_sm.plugins import Backend, find
 from dengine_sm.storage import _catalog, _journal, _pages
-from dengine_sm.storage._checks import is_sealed
+from dengine_sm.storage._checks import may_check_later
 from dengine_sm.storage._shared import CheckedReader
 from dengine_sm.storage._store import StoredEngine
 
@@ -183,12 +183,12 @@ async def test_seal_and_sync_release_no_locks_and_readers_break_no_seal(
     state = tmp_path / "state-1"
 
     with closing(open_shared_rows(tmp_path, None)) as rows:
-        assert is_sealed(state, engine_of(backend, state).lock_files)
+        assert may_check_later(state, engine_of(backend, state))
         assert (of_reader := own_locks(state))
         await add(tmp_path, backend, "table")
         assert of_reader == own_locks(state)
         assert has(rows, "table")
-        assert is_sealed(state, engine_of(backend, state).lock_files)
+        assert may_check_later(state, engine_of(backend, state))
         async with node_of(Inventory, tmp_path, backend=backend):
             rows.close()
             assert own_locks(state)

@@ -209,3 +209,44 @@ def test_a_long_view_costs_one_wait_for_each_doubling_of_the_log(tmp_path: Path)
             engine.write({b"key": os.urandom(10_000)})
 
     assert statements.count("PRAGMA wal_checkpoint(RESTART)") == 2
+
+
+def test_the_stamp_follows_checkpoints_and_hides_no_other_change(tmp_path: Path) -> None:
+    engine = SQLiteEngine(tmp_path, SQLiteOptions(checkpoint_bytes=64 << 10))
+    is_as_written, file = SQLiteEngine(tmp_path).is_as_written, tmp_path / "state.sqlite"
+    assert not is_as_written()
+    engine.open()
+    engine.write(ROWS)
+    engine.write(ROWS)
+    assert is_as_written()
+    engine.close()
+    assert is_as_written()
+
+    engine.open()
+    while is_as_written():  # until the file system's clock has moved
+        os.utime(file)
+    engine.write(dict.fromkeys(ROWS, b"newer" * 100))
+    engine.write(ROWS)
+    assert not is_as_written()
+    with pytest.raises(CorruptionError, match="another program has written"):
+        SQLiteEngine(tmp_path).open()  # as after a kill
+    engine.close()
+    assert not is_as_written()
+
+
+def test_pages_are_checked_beside_the_writer_until_it_closes(tmp_path: Path, monkeypatch) -> None:
+    engine, file = SQLiteEngine(tmp_path), tmp_path / "state.sqlite"
+    engine.open()
+    engine.write(ROWS)
+    engine.close()
+    data = bytearray(file.read_bytes())
+    data[5 * 4096 + 7] += 1  # the fragmented bytes of a page
+    file.write_bytes(data)
+    engine.skip_next_check()
+    engine.open()
+    monkeypatch.setattr("dengine_sm_sqlite._CHECK_STEPS", 1)
+
+    with closing(engine):
+        engine.check_pages(lambda: True)
+        with pytest.raises(CorruptionError, match="is damaged"):
+            engine.check_pages(lambda: False)

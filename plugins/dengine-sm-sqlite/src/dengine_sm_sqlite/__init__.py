@@ -21,6 +21,7 @@ from dengine_sm.errors import CorruptionError, PluginError
 from dengine_sm.kv import Engine, KeyValueOptions, key_value_backend
 from dengine_sm.plugin_support import Retired, old_names, retired
 from dengine_sm.plugins import Backend, hookimpl
+from dengine_sm_sqlite._stamp import Stamp
 
 _OLDEST = (3, 32)
 """The first SQLite that takes the 1,024 parameters of `get_many`."""
@@ -43,6 +44,8 @@ _WRITER_WAIT_S, _READER_WAIT_S = 5.0, 1.0
 """For the locks of a connection that recovers the log, or deletes it as the last one."""
 _VIEWS_WAIT_MS = 50
 """For the views that keep an overgrown log from being reused."""
+_CHECK_STEPS = 100_000
+"""How often the background check asks whether to go on; each time, it waits for the GIL."""
 
 
 @retired(durability=Retired("on_flush", "the commit log makes every write durable"))
@@ -164,19 +167,26 @@ class SQLiteEngine(Engine):
         self._path = directory / "state.sqlite"
         self._log = directory / "state.sqlite-wal"
         self._checkpoint = directory / "checkpoint"
+        self._stamp = Stamp(self._path)
         self._skips_check = False
         self._waits_at = 4 * self._tuning.checkpoint_bytes
         """Size of the log from which a checkpoint waits for views."""
 
     def skip_next_check(self) -> None:
-        """Note that the files are as `close` left them."""
+        """Note that the files are as this engine left them."""
         self._skips_check = True
+
+    def is_as_written(self) -> bool:
+        """Tell whether the database is as the latest checkpoint left it."""
+        return self._stamp.matches()
 
     def open(self) -> None:
         """Connect, and check that the log and the pages are whole."""
         skips_check, self._skips_check = self._skips_check, False
         self._checkpoint.touch()
         copied, has_ended = self._read_note()
+        if has_ended and self._stamp.shows_write_since(copied):
+            raise CorruptionError(f"{self._path}: another program has written to it")
         with _disk_errors():
             self._writer = self._connect("rwc", _WRITER_WAIT_S)
             try:
@@ -190,8 +200,9 @@ class SQLiteEngine(Engine):
                     # SQLite would read zeros for the rest of the last page.
                     raise CorruptionError(f"{self._path}: was cut")
                 if not skips_check:
-                    self._check_pages()
+                    self._check_pages(self._writer)
                 self._copied = copied if has_ended else -1
+                self._stamp.accept(self._copied)
                 self._copy_log()
             except BaseException:
                 self._writer.close()
@@ -211,9 +222,19 @@ class SQLiteEngine(Engine):
             on_failure.pop_all()
         return reader
 
-    def _check_pages(self) -> None:
+    def check_pages(self, is_closing: Callable[[], bool]) -> None:
+        """Check the pages beside the writes."""
+        with _disk_errors(), closing(self._connect("ro", _WRITER_WAIT_S)) as connection:
+            connection.set_progress_handler(is_closing, _CHECK_STEPS)
+            try:
+                self._check_pages(connection)
+            except (sqlite3.OperationalError, CorruptionError):
+                if not is_closing():  # an interrupted check reports either
+                    raise
+
+    def _check_pages(self, connection: sqlite3.Connection) -> None:
         # Reading all rows misses damaged free space, through which a write destroys rows.
-        (verdict,) = self._writer.execute("PRAGMA quick_check(1)").fetchone()
+        (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
         if verdict != "ok":
             raise CorruptionError(f"{self._path}: is damaged: {verdict.splitlines()[-1]}")
 
@@ -244,12 +265,16 @@ class SQLiteEngine(Engine):
         if self._copied == self._writes:
             return
         self._note(0)
-        _, pages, copied = self._writer.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
-        if not pages:
-            raise CorruptionError(f"{self._log}: missing or damaged since a checkpoint began")
-        if copied == pages > 0:  # both are -1 while a reader recovers the log
-            self._note(1)
-            self._copied = self._writes
+        self._stamp.look()
+        try:
+            _, pages, copied = self._writer.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
+            if not pages:
+                raise CorruptionError(f"{self._log}: missing or damaged since a checkpoint began")
+            if copied == pages > 0:  # both are -1 while a reader recovers the log
+                self._note(1)
+                self._copied = self._writes
+        finally:
+            self._stamp.renew(self._copied)
 
     def _read_note(self) -> tuple[int, int]:
         try:
@@ -272,6 +297,8 @@ class SQLiteEngine(Engine):
                 # be the last to close, and delete the log that the unfinished checkpoint requires.
                 last = after_writer.enter_context(closing(self._connect("ro", _WRITER_WAIT_S)))
                 _get(last, _WRITES)
+            self._stamp.look()
+        self._stamp.renew(-1)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""

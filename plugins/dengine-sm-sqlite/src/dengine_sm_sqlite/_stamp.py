@@ -1,0 +1,62 @@
+"""Tells whether another program has changed the database.
+
+An outdated page passes every check, since SQLite has no checksums and the rows have their old ones.
+But only a checkpoint writes to the database, so the file `stamp` records its status after each.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct, error
+
+_RECORD = Struct("<Qqqq")
+"""Inode, modification time, change time, and the writes that a running engine had copied, or -1."""
+
+
+class Stamp:
+    """The record of one database. A missing or outdated one only costs a check at a start."""
+
+    def __init__(self, database: Path) -> None:
+        self._database, self._file = database, database.with_name("stamp")
+        self._known = [0, 0, 0]
+        """The status as recorded; 0 for a part that another program has changed."""
+
+    def _status(self) -> list[int]:
+        status = self._database.stat()
+        return [status.st_ino, status.st_mtime_ns, status.st_ctime_ns]
+
+    def matches(self) -> bool:
+        """Tell whether the database is as recorded."""
+        with suppress(OSError, error):
+            return [*_RECORD.unpack(self._file.read_bytes())[:3]] == self._status()
+        return False
+
+    def shows_write_since(self, copied: int) -> bool:
+        """Tell whether this very file was written since a killed engine ended that checkpoint."""
+        with suppress(OSError, error):
+            inode, modified_ns, _, recorded = _RECORD.unpack(self._file.read_bytes())
+            status = self._status()
+            return bool((inode, recorded) == (status[0], copied) and modified_ns != status[1])
+        return False
+
+    def accept(self, copied: int) -> None:
+        """Record the database as it is."""
+        self._known = [1, 1, 1]
+        self.renew(copied)
+
+    def look(self) -> None:
+        """Remember another program's change, before the engine's own would hide it."""
+        with suppress(OSError):
+            pairs = zip(self._known, self._status(), strict=True)
+            self._known = [known if known == now else 0 for known, now in pairs]
+
+    def renew(self, copied: int) -> None:
+        """Record the engine's own changes since `look`."""
+        with suppress(OSError):
+            pairs = zip(self._known, self._status(), strict=True)
+            self._known = [known and now for known, now in pairs]
+            # ext4 syncs a file that was truncated.
+            with open(self._file, "r+b" if self._file.exists() else "wb") as file:
+                file.write(_RECORD.pack(*self._known, copied))
+                file.truncate()
