@@ -21,9 +21,15 @@ _TEXT = (
 )
 
 
-def warn_when_dropped(connection: object, stays_open: Callable[[], bool]) -> None:
-    """Log the caller's line, once, if `stays_open` holds after the connection was collected."""
-    weakref.finalize(connection, _note_drop, stays_open, _callers_line()).atexit = False
+class _Token:
+    """Belongs to a connection, and to its copies."""
+
+
+def warn_when_dropped(stays_open: Callable[[], bool]) -> object:
+    """Log the caller's line, once, if `stays_open` holds after the result was collected."""
+    token = _Token()
+    weakref.finalize(token, _note_drop, stays_open, _callers_line()).atexit = False
+    return token
 
 
 def _callers_line() -> str:

@@ -91,6 +91,29 @@ gc.collect()
     assert run(tmp_path, code) == ("1\n", [])
 
 
+def test_warns_only_when_the_last_copy_is_dropped(tmp_path):
+    code = """
+import copy
+kept = copy.copy(connect(Shop, "kept/"))
+kept.open()
+settle()
+original = connect(Shop, "other/")
+original.open()
+duplicate = copy.copy(original)
+del original
+settle()
+duplicate.close()
+copy.copy(connect(Shop, "dropped/")).open()
+lost = [connect(Shop, "lost/")]
+copy.copy(lost[0]).open()
+lost.clear()
+settle()
+"""
+    lines = ['copy.copy(connect(Shop, "dropped/")).open()', 'lost = [connect(Shop, "lost/")]']
+
+    assert run(tmp_path, code) == ("", lines)
+
+
 def test_is_silent_during_a_slow_exit(tmp_path):
     code = """
 import atexit
