@@ -118,8 +118,8 @@ def connect(
         token: for servers, as for `Client`.
         user: for servers, as for `Client`.
         ssl_context: for servers, as for `Client`.
-        readonly: run queries with this process's code, on a copy of the state in its memory. It
-            never hosts, and changes no file. `where` is a directory, a backup or a shared log.
+        readonly: run queries with this process's code, on the state's files or a copy in memory. It
+            never hosts, and changes no data. `where` is a directory, a backup or a shared log.
         local_queries: whether queries run in the caller's process. By default they do where that
             takes little memory; True keeps a copy of the state if need be, False asks the host.
         at: with `readonly`, show the state at a position or a time in the retained history, such

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping
 
 from dengine_sm.application._internal import layout
@@ -22,6 +23,17 @@ class KeyRows:
             self._prefix = (row or b"")[_PREFIX_AT:]
             return True
         return bool(self._prefix) and key.startswith(self._prefix)
+
+    def values_beside(self, keys: list[bytes], values: list[bytes]) -> list[bytes]:
+        """Return the values of the other rows in a block, which is in key order."""
+        at = bisect_left(keys, header := layout.IDEMPOTENCY_KEYS)
+        if keys[at : at + 1] == [header]:
+            self.has(header, values[at])
+        if not (prefix := self._prefix):
+            return values
+        first = bisect_left(keys, prefix)
+        end = bisect_left(keys, True, first, key=lambda key: not key.startswith(prefix))
+        return values[:first] + values[end:]
 
     def omitted_from(self, rows: Mapping[bytes, bytes | None]) -> Mapping[bytes, bytes | None]:
         """Return the other rows of a write."""

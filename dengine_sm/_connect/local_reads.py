@@ -2,12 +2,13 @@
 
     the host                          its own engine, and the log after it
     an engine with shared readers     the host's files, and the log after them
-    `file`, up to a size; read-only   a replica in memory
+    `file`, up to a size              a replica in memory
 
 The log is read in its files if it is `embedded`. Any other log comes from the host, after a read
 barrier; a read-only connection reads the servers of a shared log itself.
 
-Otherwise, and whenever a local read fails, the host answers. Only the host repairs the state.
+Otherwise, and whenever a local read fails, the host answers; a read-only connection loads a replica
+of any size instead. Only the host repairs the state.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from dengine_sm._connect.errors import NotLocalError, TooLargeError
 from dengine_sm._connect.follower_view import LogTail, TailedState
 from dengine_sm._connect.host_link import HostLink, HostTail
 from dengine_sm._connect.log_follower import LogFollower
+from dengine_sm._connect.readonly_rows import RevokedError, open_readonly
 from dengine_sm._connect.replica import HostReplica, PastReplica, Replica
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
@@ -43,6 +45,7 @@ from dengine_sm.contract import LogId
 from dengine_sm.errors import (
     ClientError,
     ConfigError,
+    CorruptionError,
     DEngineError,
     NotRunningError,
     PluginError,
@@ -113,7 +116,7 @@ class LocalReader:
         self._barriers = self._link or self._follower
         self._lock = threading.RLock()
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
-        """The node's application if this process hosts, and a function that returns the state."""
+        """The node's application or the shared reader in use, and what returns the state."""
         self.shared: SharedRows | None = None
         self._has_shared = False
         self.running: dict[object, None] = {}
@@ -161,11 +164,14 @@ class LocalReader:
                     return query(source[1]())
                 except Exception as exc:
                     raise_interruption(exc)
-                    if hosting is None:
-                        raise
-                    add_cause(exc, self._directory)
                     attempts -= 1
-                    self._recover(exc, source, attempts)
+                    if hosting is not None:
+                        add_cause(exc, self._directory)
+                        self._recover(exc, source, attempts)
+                    elif source and isinstance(source[0], SharedRows):
+                        self._recover_readonly(exc, source, attempts)
+                    else:
+                        raise
         finally:
             self.running.pop(thread, None)
 
@@ -209,6 +215,18 @@ class LocalReader:
             self._retry_s = max(self._retry_s, retry_s)
         raise NotLocalError
 
+    def _recover_readonly(self, error: Exception, source: object, attempts: int) -> None:
+        """Open the files again, or leave them for a replica; raise an error that is not theirs."""
+        if not isinstance(error, _UNREADABLE):
+            raise error
+        with self._lock:
+            if attempts <= 0 or isinstance(error, CorruptionError | RevokedError):
+                path = self._directory.path
+                logger.info("%s: the read-only connection loads a replica: %s", path, error)
+                self._may_share = False
+            if self._source is source:
+                self.release()
+
     def _open(self, own: Any) -> None:
         with self._lock:
             if (source := self._source) is not None and (not own or own is source[0]):
@@ -222,7 +240,7 @@ class LocalReader:
             self._end_warning()
             current = self._choose(own)
             self.invalidate()  # a new source must not show less than the previous one has
-            self._source = own, current
+            self._source = own or self.shared, current
 
     def _choose(self, own: Any) -> Callable[[], ReadableState]:
         machine, path = self._machine, self._directory.path
@@ -236,7 +254,7 @@ class LocalReader:
         if self._follower is not None:
             return self._follower.current
         if self._hosting is None:
-            return Replica(machine, path).current
+            return self._choose_readonly()
         if not (backend := stored_by(path)):
             raise NotLocalError  # the first host is starting
         if ON in backend and self._may_share:
@@ -255,6 +273,12 @@ class LocalReader:
         else:
             replica = Replica(machine, path, max_bytes, has_node=True)
         return replica.current if self._is_forced else partial(self._current_of, replica)
+
+    def _choose_readonly(self) -> Callable[[], ReadableState]:
+        if self._may_share and (opened := open_readonly(self._machine, self._directory)):
+            self._has_shared, (self.shared, state) = True, opened
+            return lambda: state
+        return Replica(self._machine, self._directory.path).current
 
     def _current_of(self, replica: Replica) -> ReadableState:
         """Return the state of a replica with a limit, and warn if it comes close to that."""

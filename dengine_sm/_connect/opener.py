@@ -103,7 +103,8 @@ class Opener:
                 assert not isinstance(self._machine, CustomMachine)
                 self._reader = LocalReader(
                     self._machine,
-                    self._sandbox() or self._directory,
+                    directory := self._sandbox() or self._directory,
+                    may_share=directory.path not in _INHERITED,
                     timeout_s=self._timeout_s,
                     max_staleness_s=self._max_staleness_s,
                 )
@@ -113,7 +114,7 @@ class Opener:
 
     def stays_open(self) -> bool:
         """Tell whether this process has opened something that only `close` releases."""
-        # The reader of a directory has no thread, and is collected with its connection.
+        # The reader of a directory is collected with its connection, which ends its thread.
         follows_log = self._reader and self._directory and not self._directory.has_own_log
         return self._pid == os.getpid() and bool(self._dispatcher or follows_log)
 
@@ -264,6 +265,8 @@ class Opener:
         """Close the shared reader, so that the child can open the storage."""
         if (dispatcher := self._dispatcher) and dispatcher.local and dispatcher.local.shared:
             dispatcher.local.release()
+        if (reader := self._reader) and reader.shared:
+            reader.release()
 
     def disown(self) -> None:
         """In a forked child, leave the parent's dispatcher alone."""
@@ -276,8 +279,14 @@ class Opener:
                 _INHERITED.add(hosting.directory.path)
             if hosting.node is not None:
                 self._has_greenlet_host = is_patched()
-        if self._reader is not None and self._directory and not self._directory.has_own_log:
-            never_finalize(self._reader)  # its connection to the log is the parent's
+        if (reader := self._reader) and (directory := self._directory):
+            if reader.has_plugin_open or not directory.has_own_log:
+                never_finalize(reader)  # its storage, or its connection to the log, is the parent's
+            if reader.has_plugin_open:
+                _INHERITED.add(directory.path)
+                for other in _openers():
+                    if other._directory and other._directory.path == directory.path:
+                        other._may_host = False
         # The lock is replaced, because a thread that the child does not have may have held it.
         self._dispatcher, self._closing, self._lock = None, set(), threading.RLock()
         self._reader, self._pid = None, os.getpid()

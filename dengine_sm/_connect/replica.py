@@ -30,16 +30,20 @@ from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ApplicationState
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
+from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot
-from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._memory import MemoryEngine, estimated_bytes
+from dengine_sm.storage._rows import SNAPSHOT_FILE, read_rows
 
 _LOADS = 3
 """A host may delete a snapshot or purge the log while they are read."""
 _RACES = (PurgedError, SnapshotError, StorageError)
+_MEASURED_SHARE = 0.25
+"""Of the limit; a smaller snapshot is loaded without being measured first."""
 
 _Loaded: TypeAlias = tuple[Application, LogTail | None]
 
@@ -59,6 +63,26 @@ class _LimitedEngine(MemoryEngine):
             raise TooLargeError(f"the state has more than {self._max_bytes} bytes")
 
 
+def require_readable(application: Application, path: Path, format: str = "") -> None:
+    """Raise `ConfigError` if a directory, or a further format, is that of another class."""
+    names = [*stored_formats(path).values()] if path.is_dir() else []
+    for name in (*names, format):
+        if name and not application.reads(name):
+            expected = application.snapshot_format
+            raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
+
+
+def _require_room(snapshot: PublishedSnapshot, max_bytes: float) -> None:
+    """Refuse a large snapshot before its rows take memory; its size alone includes the keys."""
+    path, keys, size_bytes = snapshot.directory / SNAPSHOT_FILE, KeyRows(), 0
+    if snapshot.size_bytes > max_bytes * _MEASURED_SHARE and path.exists():
+        with storage_errors(path, "read"):
+            for block in read_rows(path):
+                size_bytes += estimated_bytes(keys.values_beside(*block))
+                if size_bytes > max_bytes:
+                    raise TooLargeError(f"the snapshot has more than {max_bytes} bytes")
+
+
 def replayed(
     machine: type[Machine],
     path: Path,
@@ -69,11 +93,9 @@ def replayed(
 ) -> Application:
     """Return a private state in memory, after a snapshot and some entries."""
     application = Application(machine, path, engine := _LimitedEngine(path, max_bytes))
-    names = [*stored_formats(path).values()] if path.is_dir() else []
-    for name in (*names, snapshot.metadata.format if snapshot else format):
-        if name and not application.reads(name):
-            expected = application.snapshot_format
-            raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
+    require_readable(application, path, snapshot.metadata.format if snapshot else format)
+    if snapshot is not None:
+        _require_room(snapshot, max_bytes)
     application.state.is_private = True
     application.start()
     try:

@@ -16,8 +16,9 @@ from dengine_sm.errors import StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.plugins import Backend, find, structure_options
+from dengine_sm.storage._checks import may_read_unchecked
 from dengine_sm.storage._shared import CheckedReader
-from dengine_sm.storage.engine import View, shared_reader_method
+from dengine_sm.storage.engine import Engine, View, shared_reader_method
 
 
 class SharedRows:
@@ -25,13 +26,15 @@ class SharedRows:
 
     Args:
         data_dir: of the node.
+        directory: of the state.
         reader: open.
         is_in_use: reads the record `STATE`, and tells whether it names the reader's state.
     """
 
     def __init__(
-        self, data_dir: Path, reader: CheckedReader, is_in_use: Callable[[], bool]
+        self, data_dir: Path, directory: Path, reader: CheckedReader, is_in_use: Callable[[], bool]
     ) -> None:
+        self.directory = directory
         self.view: Callable[[], View] = reader.view
         """Pins the present state; may raise the engine's exceptions; `StorageError` once closed."""
         self.closed, self._reader = threading.Event(), reader
@@ -58,12 +61,15 @@ class SharedRows:
         return True
 
 
-def open_shared_rows(data_dir: Path, config: NodeConfig | None) -> SharedRows | None:
+def open_shared_rows(
+    data_dir: Path, config: NodeConfig | None, *, is_readonly: bool = False
+) -> SharedRows | None:
     """Open the state of a `Machine` for reading, whether or not a node runs.
 
     Args:
         data_dir: of the node.
         config: its options are used if they are for the storage that holds the state.
+        is_readonly: the caller may be any user, and no node may run that would check the state.
 
     Returns:
         None if the storage has no shared readers.
@@ -97,4 +103,16 @@ def open_shared_rows(data_dir: Path, config: NodeConfig | None) -> SharedRows | 
     state = find_state()
     engine = engine_of(backend.create(state[0], options))
     check_shared_reader(name, engine)
-    return SharedRows(data_dir, CheckedReader(state[0], engine), lambda: find_state() == state)
+    if is_readonly:
+        _require_safe(state[0], engine)
+    reader = CheckedReader(state[0], engine)
+    return SharedRows(data_dir, state[0], reader, lambda: find_state() == state)
+
+
+def _require_safe(state: Path, engine: Engine) -> None:
+    with storage_errors(state, "read"):
+        # A reader may create lock files, and the node could not use those of another user.
+        if state.stat().st_uid != os.geteuid() or not os.access(state, os.W_OK):
+            raise StorageError(f"{state}: belongs to another user, or is not writable", path=state)
+        if not may_read_unchecked(state, engine):
+            raise StorageError(f"{state}: only a node could check these files", path=state)

@@ -275,3 +275,8 @@ def _sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
             part += run[:end]
             del run[:end]
         yield sorted(part)
+
+
+def estimated_bytes(values: list[bytes]) -> int:
+    """Return what rows with these values add to `MemoryEngine.size_bytes`."""
+    return sum(map(len, values)) + _ROW_BYTES * len(values)

@@ -155,6 +155,20 @@ def test_the_warning_of_a_dead_process_is_removed(tmp_path):
     assert (replica_warnings(tmp_path), left.exists()) == ([], False)
 
 
+def test_a_snapshot_that_is_too_large_is_not_loaded(tmp_path, monkeypatch):
+    written = []
+    monkeypatch.setattr(replica._LimitedEngine, "write", lambda _, rows: written.extend(rows))
+    monkeypatch.setattr(local_reads, "REPLICA_BYTES", 100_000)
+    with connect(Pages, tmp_path) as host:
+        host.once("key").execute(Pages.put, 1, 200_000)
+        cli("snapshot", "--target", tmp_path)
+
+        with connect(Pages, tmp_path) as worker:
+            assert not is_local(worker)
+
+    assert written == []
+
+
 def test_a_replica_that_is_too_large_from_the_start_frees_its_rows(tmp_path, monkeypatch):
     engines, create = [], replica._LimitedEngine
     monkeypatch.setattr(
@@ -163,7 +177,6 @@ def test_a_replica_that_is_too_large_from_the_start_frees_its_rows(tmp_path, mon
     monkeypatch.setattr(local_reads, "REPLICA_BYTES", 100_000)
     with connect(Pages, tmp_path) as host:
         host.execute(Pages.put, 1, 200_000)
-        cli("snapshot", "--target", tmp_path)
 
         with connect(Pages, tmp_path) as worker:
             assert not is_local(worker)

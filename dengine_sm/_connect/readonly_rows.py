@@ -1,0 +1,135 @@
+"""The shared reader of a read-only connection, which must never be a burden to the service."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+from weakref import ref
+
+from dengine_sm._base.signals import raise_interruption
+from dengine_sm._connect.follower_view import TailedState
+from dengine_sm._connect.replica import require_readable
+from dengine_sm._connect.target import Directory
+from dengine_sm.application import Application, Machine
+from dengine_sm.errors import StorageError
+from dengine_sm.log._embedded import Tail
+from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._internal import SharedRows, open_shared_rows
+from dengine_sm.storage._store import directory_bytes
+from dengine_sm.storage.engine import View
+
+_GROWTH_BYTES = 64 << 20
+"""An engine cannot reuse the space that a view shows; its files may grow by this much for one."""
+_LOOK_S = 1.0
+
+logger = logging.getLogger("dengine_sm.connect")
+
+
+class RevokedError(StorageError):
+    """A query has pinned the state for too long."""
+
+
+def open_readonly(
+    machine: type[Machine], directory: Directory
+) -> tuple[SharedRows, TailedState] | None:
+    """Open the files of a directory's state; None if a replica has to take their place."""
+    path = directory.path
+    # The master of uWSGI forks without hooks, so its workers would inherit the open storage.
+    if (worker_id := getattr(sys.modules.get("uwsgi"), "worker_id", None)) and not worker_id():
+        return None
+    try:
+        DataDirectory(path).refuse_moved()
+        require_readable(Application(machine, path), path)
+        config = directory.config if directory.is_configured else None
+        shared = open_shared_rows(path, config, is_readonly=True)
+    except Exception as exc:  # also of a plugin's import; the replica reports what matters
+        raise_interruption(exc)
+        logger.debug("%s: the read-only connection loads a replica: %s", path, exc)
+        return None
+    if shared is None:
+        return None
+    views = _Views(shared)
+    watch = partial(_watch, shared, ref(views))
+    threading.Thread(target=watch, name="dengine_sm reader", daemon=True).start()
+    tail_after = partial(Tail, path / "log")
+    return shared, TailedState(machine, path, views.view, shared.is_current, tail_after)
+
+
+def _watch(shared: SharedRows, views: ref[_Views]) -> None:
+    """Close the reader once its connection is dropped, or a purge has deleted its state."""
+    while (present := views()) is not None:
+        present.limit_growth()
+        if not shared.is_current():
+            shared.close()
+        if shared.closed.is_set() and not present.open:
+            return
+        del present
+        if shared.closed.is_set():  # a query still runs
+            time.sleep(_LOOK_S)
+        else:
+            shared.closed.wait(_LOOK_S)
+    shared.close()
+
+
+class _Views:
+    """The views of a shared reader."""
+
+    def __init__(self, shared: SharedRows) -> None:
+        self._shared = shared
+        self.open: set[ref[_RevocableView]] = set()
+
+    def view(self) -> View:
+        view = _RevocableView(self._shared.view(), self._shared.directory)
+        # No Python code runs when it dies: that would swallow the exception of a signal handler.
+        self.open.add(ref(view, self.open.discard))
+        return view
+
+    def limit_growth(self) -> None:
+        views = [view for one in [*self.open] if (view := one())]
+        size_bytes = directory_bytes(self._shared.directory) if views else 0
+        for view in views:
+            if view.first_bytes is None:
+                view.first_bytes = size_bytes
+            elif size_bytes > view.first_bytes + _GROWTH_BYTES:
+                view.close()
+
+
+class _RevocableView:
+    """A view that another thread may close, even while its query sleeps."""
+
+    first_bytes: int | None = None
+    """The size of the state's files when this view was first seen."""
+
+    def __init__(self, view: View, directory: Path) -> None:
+        self._view: View | None = view
+        self._directory, self._lock = directory, threading.RLock()
+
+    def get(self, key: bytes) -> bytes | None:
+        with self._lock:
+            return (self._view or self._refuse()).get(key)
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        with self._lock:
+            rows = (self._view or self._refuse()).scan(start, stop)
+        while True:
+            with self._lock:
+                row = next(rows, None) if self._view else self._refuse()
+            if row is None:
+                return
+            yield row
+
+    def close(self) -> None:
+        with self._lock:
+            view, self._view = self._view, None
+            if view is not None:
+                view.close()
+
+    def _refuse(self) -> NoReturn:
+        text = f"the files have grown by over {_GROWTH_BYTES >> 20} MiB during one query"
+        raise RevokedError(f"{self._directory}: {text}", path=self._directory)
