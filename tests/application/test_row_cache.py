@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from dengine_sm import Machine, Table, command, query
-from dengine_sm.application._containers import identity_map, layout
+from dengine_sm.application._containers import layout
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
@@ -126,8 +126,11 @@ def test_an_attribute_that_a_query_has_cached_reaches_no_other():
     assert [store.double(), store.double(), store.double()] == [(False, 2)] * 3
 
 
-def test_a_scan_adds_only_its_first_rows_to_the_cache(decoded, monkeypatch):
-    monkeypatch.setattr(identity_map, "_MOST_CACHED", 4)
+@pytest.mark.parametrize(("cache_bytes", "expected"), [(8000, [10, 10, 0, 0]), (2000, [10] * 4)])
+def test_rows_are_cached_at_their_second_read_unless_they_are_too_many(
+    cache_bytes, expected, decoded, monkeypatch
+):
+    monkeypatch.setattr(layout, "_CACHE_BYTES", cache_bytes)
     store, counts = store_of(Plain), []
     store.number()
 
@@ -136,7 +139,7 @@ def test_a_scan_adds_only_its_first_rows_to_the_cache(decoded, monkeypatch):
         assert store.total() == 45
         counts.append(len(decoded))
 
-    assert counts == [10, 6, 2, 0]
+    assert expected == counts
 
 
 def test_the_cache_keeps_what_is_used_and_evicts_the_rest(monkeypatch):

@@ -39,8 +39,6 @@ Slot: TypeAlias = tuple[bytes, Any]
 
 _SWEPT = 64
 """A query evicts the values that it no longer uses each time it has loaded this many."""
-_MOST_CACHED = 2048
-"""A query decodes at most so many rows into the cache: a scan would only evict useful ones."""
 _MANY_HELD, _MANY_COMPARISONS = 100, 200_000
 """A command that holds so many rows gets a warning after its lookups have compared so many."""
 _QUADRATIC = (
@@ -99,7 +97,7 @@ class IdentityMap:
 
         Each has a watch and the number of lookups before its first one; None after each read.
         """
-        self._lookups = self._comparisons = self._misses = 0
+        self._lookups = self._comparisons = 0
         self._has_stored = False
         self.orders: dict[bytes, Mapping[str, Order]] = {}
         """For each table, the orders that its lookups depend on."""
@@ -125,18 +123,15 @@ class IdentityMap:
         tracked = self._note(slot) if self._calls else self._held.get(slot)
         if tracked is not None:
             return tracked.value
-        recent = self.recent
+        recent, cache = self.recent, column.contents_cache
         # A command mostly replaces the rows that it reads, so only queries use the cache.
-        cache = (
-            column.contents_cache if recent is not None and self._misses < _MOST_CACHED else None
-        )
-        if cache and (contents := cache.get((column, row))):
+        if recent is None or cache is None or not cache.is_repeated(row):
+            tracked = Tracked(column.unpack(row), row, column, save)
+        elif contents := cache.get((column, row)):
             tracked = Tracked(column.contents.rebuild(contents), row, column, save, contents)  # type: ignore[misc, union-attr]  # a column with this cache has both
         else:
             tracked = Tracked(column.unpack(row), row, column, save)
-            if cache:
-                cache.put((column, row), tracked.contents)
-                self._misses += 1
+            cache.put((column, row), tracked.contents)
         self._held[slot] = tracked
         if recent is not None and tracked.contents is not None:
             if len(recent) == _SWEPT:
@@ -241,7 +236,7 @@ class IdentityMap:
     def flush(self, *, for_query: bool = False) -> None:
         """Store the values that have changed, check the constraints, and empty the map."""
         held, self._held, self._indexed = self._held, {}, {}
-        self.recent, self._comparisons, self._misses = [] if for_query else None, 0, 0
+        self.recent, self._comparisons = [] if for_query else None, 0
         try:
             for (_, place), tracked in held.items():
                 try:

@@ -127,7 +127,21 @@ class Cache:
     def __init__(self) -> None:
         self._newer: dict[Any, Any] = {}
         self._older: dict[Any, Any] = {}
-        self._bytes = 0
+        self._bytes = self._seen_bytes = 0
+        self._seen: set[int] = set()
+
+    def is_repeated(self, row: bytes) -> bool:
+        """Note that a row is read, and tell whether it was read lately.
+
+        Storing and evicting a value costs as much as decoding it, so it pays only for such rows.
+        """
+        if (mark := hash(row)) in self._seen:
+            return True
+        self._seen.add(mark)
+        self._seen_bytes += len(row) + _OBJECT_BYTES
+        if self._seen_bytes > _CACHE_BYTES // 2:
+            self._seen, self._seen_bytes = set(), 0
+        return False
 
     def get(self, key: tuple[Any, bytes], default: Any = None) -> Any:
         """Return what was stored for a reader and a row, or the default."""
