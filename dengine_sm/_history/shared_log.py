@@ -29,7 +29,9 @@ from dengine_sm.log._records import (
     Position,
     RecordDecoder,
     format_in,
+    has_commands,
     header_in,
+    unpack_commands,
 )
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
@@ -89,8 +91,10 @@ class OnServers:
         self._store, self._run, self._format = store, loop.run_until_complete, format
         self._retry = RetryPolicy(_TIMEOUT_S)
         self._manifest, self._fetched = SnapshotManifest(store, self._retry), scratch / "fetched"
-        self.identity, self._term = self._run(store.open(identity))
+        self.identity, self.term = self._run(store.open(identity))
         self.name, self._may_be_filling = store.name, may_be_filling
+        self.is_sealed, self.divergence = False, ""
+        """What reading up to the log's end has found."""
         self.refresh()
         if place_of(store) and (header := self._header()):
             check_place(header, store)
@@ -111,10 +115,14 @@ class OnServers:
         self._published = {one.metadata.last_included: one for one in published}
         self.origin = published[0].origin if published else None
         """Where the first snapshot ended, if there was one."""
+        self.newest = published[0].metadata.last_included if published else None
+        """Where the newest snapshot ends."""
+        self.oldest = published[-1].position if published else Position()
+        """Where the retained history begins."""
         self._positions = {LogId.ZERO: Position()}
         for start, one in sorted(self._published.items()):
             self._positions[start] = one.position
-        if any(one.origin.term != self._term or not one.position.sequence for one in published):
+        if any(one.origin.term != self.term or not one.position.sequence for one in published):
             self._positions = {k: v for k, v in self._positions.items() if k in self._published}
         self._tail: int = self._call("find the end of the log", self._store.tail, Place())
 
@@ -189,10 +197,37 @@ class OnServers:
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after a start."""
-        position, clock = self._positions[start], LogClock(SystemClock())
-        counting = RecordDecoder(position, position.index + 1, self._term, "", clock, {})
+        return self.blocks_after(self._positions[start])
+
+    def blocks_after(self, position: Position) -> Iterator[EntryBlock]:
+        """Yield the entries after a position."""
+        clock = LogClock(SystemClock())
+        counting = RecordDecoder(position, position.index + 1, self.term, "", clock, {})
         for records in self._records(position.sequence):
             yield from (one.entries for one in counting.read(records) if type(one) is Committed)
+        self.divergence = counting.divergence
+
+    def backwards(self) -> Iterator[bytes]:
+        """Yield the retained entries, the newest first.
+
+        A store reads only forwards, and decides how much. So each step goes back as far as one
+        read is likely to reach: twice as far after it has, and otherwise half as far.
+        """
+        end, step = self._tail, 1
+        while end and step:
+            step = min(step, end)
+            try:
+                records = self._call("read the log", self._store.read, Place(end - step))
+            except PurgedError:
+                step //= 2
+                continue
+            if len(records) < step:
+                step = max(1, step // 2)
+                continue
+            for record in reversed(records[:step]):
+                if has_commands(record) and (fields := unpack_commands(record)):
+                    yield from reversed(fields[3])
+            end, step = end - step, 2 * step
 
     def _records(self, after: int) -> Iterator[Sequence[Record]]:
         place = Place(after)
@@ -201,6 +236,7 @@ class OnServers:
                 place = Place(*records[-1][:2])
                 yield (before := [*takewhile(lambda one: one.data != SEAL, records)])
                 if len(before) < len(records):
+                    self.is_sealed = True
                     return
 
 

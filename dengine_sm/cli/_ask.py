@@ -6,7 +6,7 @@ import functools
 import os
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import attrs
 import click
@@ -19,6 +19,7 @@ from dengine_sm.cli._types import InputFile, Seconds, file_name
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
+    from dengine_sm._admin.inspection import Question
     from dengine_sm.client import Client
 
 T = TypeVar("T")
@@ -46,20 +47,29 @@ class Ask:
     timeout_s: float
     tls_files: tuple[str | None, str | None, str | None]
     has_read_copy: bool = False
-    """Whether a temporary node on a copy has answered."""
+    """Whether the files of a directory or a backup have answered, and no running node."""
 
-    def __call__(self, call: Callable[[Client], Awaitable[T]], /) -> T:
-        """Hand a client to `call`, and return what that gives."""
-        return run_async(self._visit(call))
+    def __call__(
+        self, call: Callable[[Client], Awaitable[T]], question: Question | None = None, /
+    ) -> T:
+        """Hand a client to `call`, and return what that gives.
 
-    async def _visit(self, call: Callable[[Client], Awaitable[T]]) -> T:
+        Where no node runs, a `question` gets the same from an excerpt of a `Machine`'s state.
+        """
+        return run_async(self._visit(call, question))
+
+    async def _visit(self, call: Callable[[Client], Awaitable[T]], question: Question | None) -> T:
         if self.target.kind is Kind.SERVERS:
             return await self._talk(call, self.target.location.text)
         from dengine_sm.cli._visit import node_for
 
-        node = node_for(self.target, self.use, self.machine, self.runs_code, self.timeout_s)
+        node = node_for(
+            self.target, self.use, self.machine, self.runs_code, self.timeout_s, question
+        )
         async with node as reached:
             self.has_read_copy = reached.is_copy
+            if reached.answer is not None:
+                return cast("T", reached.answer)
             return await self._talk(call, reached.address)
 
     async def _talk(self, call: Callable[[Client], Awaitable[T]], address: str) -> T:

@@ -246,7 +246,7 @@ def _status(ask: Ask) -> dict[str, Any]:
     from dengine_sm.cli._loading import MissingCodeError
 
     try:
-        found = ask(lambda client: client.status())
+        found = ask(lambda client: client.status(), lambda data: data.status())
     except MissingCodeError as exc:
         return _visit.describe(ask.target, exc.format)
     if ask.has_read_copy:

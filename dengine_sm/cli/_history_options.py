@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -55,9 +55,7 @@ def read_range(
                 file.seek(0)
                 log_range = wire.range_in(file, scratch)
         else:
-            data = target.data()
-            where = target.config() if data.kind is Kind.LOG else data
-            found = stack.enter_context(open_source(where, scratch, branch))
+            found = stack.enter_context(source_of(target, scratch, branch))
             log_range = _range_in(found, since, until)
         if until is not None:
             asked = f"{until} is " if until.index is None else "at "
@@ -65,6 +63,14 @@ def read_range(
         if log_range.warning:
             click.echo(f"warning: {log_range.warning}", err=True)
         yield log_range, scratch
+
+
+def source_of(
+    target: Target, scratch: Path, branch: int | None = None
+) -> AbstractContextManager[Source]:
+    """Open the history of a target that is no server; see `open_source`."""
+    data = target.data()
+    return open_source(target.config() if data.kind is Kind.LOG else data, scratch, branch)
 
 
 def _needs_node(target: Target) -> bool:

@@ -37,7 +37,8 @@ def _add_list(group: click.Group, summary: str, *columns: str) -> None:
     @visitor_option()
     @json_option
     def list_jobs(as_json: bool, ask: Ask) -> None:
-        found = ask(lambda client: _read(client, str(group.name)))
+        kind = str(group.name)
+        found = ask(lambda client: _read(client, kind), lambda data: data.jobs(kind))
         head = ["id", "state", "due", "call", *columns]
         rows = [[_call(one) if name == "call" else one.get(name) for name in head] for one in found]
         print_result(as_json, found, [[*map(str.upper, head)], *rows])

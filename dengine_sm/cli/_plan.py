@@ -19,9 +19,9 @@ from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._backup import fetch_backup
-from dengine_sm.cli._history_options import read_range
+from dengine_sm.cli._history_options import read_range, source_of
 from dengine_sm.cli._loading import import_machine
-from dengine_sm.cli._output import print_result, progress_display
+from dengine_sm.cli._output import print_result, progress_bar, progress_display
 from dengine_sm.cli._target import (
     ARGUMENT,
     Target,
@@ -34,7 +34,9 @@ from dengine_sm.cli._target import (
 from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
+    from dengine_sm._history.excerpts import Excerpt
     from dengine_sm._history.source import LogRange
+    from dengine_sm.storage._rows import Rows
 
 _SHOWN_PROBLEMS = 20
 
@@ -60,23 +62,12 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
     Every row that a converter or a new index concerns is checked. Given a .toml file, it also
     checks the limits and the retention there. Exit code 1 if the deploy would fail.
     """
-    from dengine_sm.cli._dump import rows_of
-
     if not issubclass(cls := import_machine(machine), Machine):
         raise ConfigError(f"--machine: expected a Machine, observed {cls.__name__}")
     config = ask.target.config() if ask.target.config_file else None
     settings = config.state_machine.options if config else {}
     limits = Limits(settings.get("max_key_bytes"), settings.get("max_value_bytes"))
-    with ExitStack() as stack:
-        log_range, scratch = _read(stack, ask, machine, cls.data_name)
-        rows = stack.enter_context(rows_of(log_range, scratch, cls))
-        shown = stack.enter_context(progress_display(counts_bytes=False))
-        task = shown.add_task("checking", total=None)
-
-        def report(name: str, count: int, total: int) -> None:
-            shown.update(task, description=f"checking {name}", completed=count, total=total)
-
-        found = plan_of(cls, rows, limits, report)
+    found = _plan_for(cls, limits, ask, machine)
     if config and history_in(config):  # only `connect` stores it
         directory = Directory(config, is_configured=True)
         old, new = directory.stored_history(), config.history
@@ -86,6 +77,52 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
     print_result(as_json, _facts(found), "\n".join(map(inputs.printable, _lines(found))))
     if found.problems or (require_rollback and not found.can_roll_back):
         click.get_current_context().exit(_exit_codes.NEGATIVE)
+
+
+def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
+    """Plan on an excerpt of the state; on the whole state only if the plan asks for other rows."""
+    from dengine_sm._history.excerpts import excerpt_of, unless_left_out
+    from dengine_sm.cli._dump import rows_of
+
+    def check(rows: Rows) -> Plan:
+        with progress_display(counts_bytes=False) as shown:
+            task = shown.add_task("checking", total=None)
+
+            def report(name: str, count: int, total: int) -> None:
+                shown.update(task, description=f"checking {name}", completed=count, total=total)
+
+            return plan_of(cls, rows, limits, report)
+
+    if found := unless_left_out(recorded := _recorded(ask.target, cls.data_name), check):
+        return found
+    with ExitStack() as stack:
+        log_range, scratch = _read(stack, ask, machine, cls.data_name)
+        if recorded is None and log_range.format == _format_of(cls.data_name):
+            with progress_bar("reading") as advance:
+                filtered = excerpt_of(log_range, advance)
+            if found := unless_left_out(filtered, check):
+                return found
+        return check(stack.enter_context(rows_of(log_range, scratch, cls)))
+
+
+def _format_of(data_name: str) -> str:
+    return f"machine {data_name}/2"
+
+
+def _recorded(target: Target, data_name: str) -> Excerpt | None:
+    """Return the excerpt that a node has recorded in the target's log, if that can be read here."""
+    from dengine_sm._history.excerpts import recorded_excerpt
+    from dengine_sm._history.source import NoHistoryError
+
+    if target.kind not in (Kind.SERVERS, Kind.ARCHIVE):
+        with (
+            suppress(NoHistoryError, StorageError),  # `_read` has other ways, or reports it
+            TemporaryDirectory(prefix="dengine-sm-") as scratch,
+            source_of(target, Path(scratch)) as source,
+        ):
+            if source.format == _format_of(data_name):
+                return recorded_excerpt(source)
+    return None
 
 
 def _read(stack: ExitStack, ask: Ask, machine: str, data_name: str) -> tuple[LogRange, Path]:

@@ -1,10 +1,14 @@
-"""Finds the running node of a directory or a log, or else starts a temporary one."""
+"""Finds the running node of a directory or a log, or else answers without one.
+
+An excerpt of the state answers the small questions on a `Machine`; a temporary node, all others.
+"""
 
 from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -12,6 +16,8 @@ from typing import Any
 import attrs
 import click
 
+from dengine_sm._admin import inspection
+from dengine_sm._admin.inspection import Question
 from dengine_sm._admin.restore import restore_range
 from dengine_sm._admin.visit import VISITOR, machine_for, visiting, visiting_in_place
 from dengine_sm._base.defaults import is_given
@@ -21,17 +27,25 @@ from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.retries import Backoff
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.host import private_server
+from dengine_sm._history.excerpts import Excerpt, excerpt_of, recorded_excerpt
 from dengine_sm._history.open import open_source
-from dengine_sm._history.shared_log import on_servers
-from dengine_sm._history.source import data_name_in, range_of
+from dengine_sm._history.shared_log import OnServers, on_servers
+from dengine_sm._history.source import LogRange, data_name_in, range_of
 from dengine_sm._loader.load import ON
 from dengine_sm._location import Kind, Location
+from dengine_sm.application import Machine
 from dengine_sm.cli._loading import MissingCodeError, import_machine, machine_of_stopped
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in, hosted_address, is_in_use
 from dengine_sm.cli._target import Target, Use
 from dengine_sm.config import BackupSection, LogSection, NodeConfig
-from dengine_sm.errors import ClientError, ConfigError, StorageLockedError
+from dengine_sm.errors import (
+    ClientError,
+    ConfigError,
+    SnapshotError,
+    StorageError,
+    StorageLockedError,
+)
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import stored_formats
@@ -45,11 +59,18 @@ class Reached:
     address: str
     is_temporary: bool = False
     is_copy: bool = False
+    answer: Any = None
+    """That to the command's question; then no node was started."""
 
 
 @asynccontextmanager
 async def node_for(
-    target: Target, use: Use, machine: str | None, runs_code: bool, timeout_s: float = 0.0
+    target: Target,
+    use: Use,
+    machine: str | None,
+    runs_code: bool,
+    timeout_s: float = 0.0,
+    question: Question | None = None,
 ) -> AsyncIterator[Reached]:
     """Yield a node for any target but servers; the arguments are those of `Ask`."""
     if use is not Use.READ:
@@ -61,14 +82,16 @@ async def node_for(
     data.require_data()
     async with AsyncExitStack() as stack:
         scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
-        visit: AbstractAsyncContextManager[Node]
+        visit: AbstractAsyncContextManager[Node] | Reached
         if data.kind is Kind.LOG:
-            name, format = await in_thread(_name_and_format, config, scratch)
-            visit = visiting(config, _machine_of(name, format, config, machine, runs_code))
+            visit = await in_thread(_on_log, config, scratch, machine, runs_code, question)
         elif use is Use.READ:
-            visit = await in_thread(_on_copy, data, config, scratch, machine, runs_code)
+            visit = await in_thread(_on_copy, data, config, scratch, machine, runs_code, question)
         else:
             visit = _in_place(data, config, use, machine, runs_code, bool(target.config_file))
+        if isinstance(visit, Reached):
+            yield visit
+            return
         node = await stack.enter_async_context(visit)
         # It asks for no login, because the URL or the files give access to all data anyway.
         server = private_server(node, socket := scratch / "socket")
@@ -102,9 +125,43 @@ def running_node(target: Target) -> str | None:
     return (hosted_address if config.log.url else address_in)(config.node.data_dir)
 
 
-def _name_and_format(config: NodeConfig, scratch: Path) -> tuple[str, str]:
+def _on_log(
+    config: NodeConfig,
+    scratch: Path,
+    machine: str | None,
+    runs_code: bool,
+    question: Question | None,
+) -> AbstractAsyncContextManager[Node] | Reached:
     with on_servers(config, scratch) as log:
-        return log.name, log.format
+        chosen = _machine_of(log.name, log.format, config, machine, runs_code)
+        if question is not None and data_name_in(log.format):
+            excerpt = recorded_excerpt(log)
+            if excerpt is None:
+                # A node explains why a log is of no use.
+                with suppress(StorageError, SnapshotError):
+                    excerpt = _filtered(range_of(log, None, None))
+            if (answer := _answer(question, excerpt, chosen, config, scratch, log)) is not None:
+                return Reached("", answer=answer)
+    return visiting(config, chosen)
+
+
+def _filtered(log_range: LogRange) -> Excerpt | None:
+    with progress_bar("reading") as advance:
+        return excerpt_of(log_range, advance)
+
+
+def _answer(
+    question: Question,
+    excerpt: Excerpt | None,
+    chosen: Any,
+    config: NodeConfig,
+    scratch: Path,
+    log: OnServers | None = None,
+) -> Any:
+    if not (isinstance(chosen, type) and issubclass(chosen, Machine)):
+        return None
+    backend = NodeBuilder(config).state_machine(chosen).source().name
+    return inspection.answer(question, excerpt, chosen, backend, scratch, log)
 
 
 def _machine_of(
@@ -136,18 +193,30 @@ def _machine_of(
 
 
 def _on_copy(
-    data: Location, config: NodeConfig, scratch: Path, machine: str | None, runs_code: bool
-) -> AbstractAsyncContextManager[Node]:
+    data: Location,
+    config: NodeConfig,
+    scratch: Path,
+    machine: str | None,
+    runs_code: bool,
+    question: Question | None,
+) -> AbstractAsyncContextManager[Node] | Reached:
     """Read a directory or a backup as a restore does, which takes no lock and changes nothing."""
     stored = ""
     if data.kind is Kind.DIRECTORY:
         DataDirectory(data.path).refuse_moved()
         stored = stored_by(data.path)
-    with open_source(data, scratch) as source, progress_bar("reading") as advance:
-        log_range = range_of(source, None, None)
-        config = attrs.evolve(config, log=LogSection(), backup=BackupSection())
-        chosen = _machine_of(data, log_range.format, config, machine, runs_code, stored)
-        restore_range(log_range, scratch / "copy", "", advance, Moment(log_range.last.index))
+    config = attrs.evolve(config, log=LogSection(), backup=BackupSection())
+    with open_source(data, scratch) as source:
+        present = cache(lambda: range_of(source, None, None))
+        excerpt = None if question is None else recorded_excerpt(source)
+        format = present().format if excerpt is None else source.format
+        chosen = _machine_of(data, format, config, machine, runs_code, stored)
+        if question is not None:
+            excerpt = _filtered(present()) if excerpt is None else excerpt
+            if (answer := _answer(question, excerpt, chosen, config, scratch)) is not None:
+                return Reached("", is_copy=True, answer=answer)
+        with progress_bar("reading") as advance:
+            restore_range(present(), scratch / "copy", "", advance, Moment(present().last.index))
     return visiting(config, chosen, filled=scratch / "copy")
 
 

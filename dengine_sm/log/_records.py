@@ -120,6 +120,11 @@ def pack_commands(
     return magic + zlib.crc32(body).to_bytes(4, "big") + body
 
 
+def has_commands(record: Record) -> bool:
+    """Tell whether a record is one for `unpack_commands`."""
+    return record.kind == "log" and record.data[:4] in _MAGICS
+
+
 def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
     """Return number, times and commands of a record; None if it is not from dengine-sm.
 
@@ -347,6 +352,19 @@ class RecordDecoder:
         """Tell whether a mark's node had read the last one: nodes ask at about the same time."""
         read = int.from_bytes(mark.data, "big")
         return not mark.data or read >= max(one.position.sequence for one in self.marks.values())
+
+    @property
+    def divergence(self) -> str:
+        """How the nodes' snapshots differed when they were last compared; else empty."""
+        for index, mark in sorted(self.marks.items())[::-1]:
+            peers = {node: mark.comparable(one) for node, one in sorted(mark.told.items()) if one}
+            if differing := [node for node, checksums in peers.items() if len({*checksums}) > 1]:
+                told = ", ".join(f"{node} {mark.told[node].hex()[:12]}" for node in differing)
+                log_id = LogId(self._term, index)
+                return f"the replicas have diverged: their checksums at {log_id} are {told}"
+            if any(len(checksums) > 1 for checksums in peers.values()):
+                break
+        return ""
 
     def bytes_since(self, index: int) -> int:
         """Return about how many bytes were read after the mark at an index."""

@@ -332,7 +332,7 @@ class SharedLog:
                     batch.fail(ProposalOutcomeUnknown(text))
 
     async def _announce(self) -> None:
-        position, elapsed_ms = self._position.sequence, self._clock.elapsed_ms()
+        position, elapsed_ms = self.position.sequence, self._clock.elapsed_ms()
         await self.store.announce(Member(self.node_name, self._address, position, elapsed_ms))
 
     def _is_asked(self) -> bool:
@@ -355,7 +355,7 @@ class SharedLog:
             CommitLogError: a node has not answered.
         """
         asked_at = await self._store_own("state", pack_roll_call(self.node_name, is_question=True))
-        await self._until(lambda: self._position.sequence >= asked_at)
+        await self._until(lambda: self.position.sequence >= asked_at)
         deadline_s = time.monotonic() + _ROLL_CALL_S
         while self._decoder and (
             silent := {one.name for one in await self._call("find the nodes", self.store.members)}
@@ -400,15 +400,7 @@ class SharedLog:
     @property
     def divergence(self) -> str:
         """How the nodes' snapshots differed when they were last compared; else empty."""
-        for index, mark in sorted(self._decoder.marks.items())[::-1] if self._decoder else ():
-            peers = {node: mark.comparable(one) for node, one in sorted(mark.told.items()) if one}
-            if differing := [node for node, checksums in peers.items() if len({*checksums}) > 1]:
-                told = ", ".join(f"{node} {mark.told[node].hex()[:12]}" for node in differing)
-                log_id = LogId(self.term, index)
-                return f"the replicas have diverged: their checksums at {log_id} are {told}"
-            if any(len(checksums) > 1 for checksums in peers.values()):
-                break
-        return ""
+        return self._decoder.divergence if self._decoder else ""
 
     @property
     def max_append_bytes(self) -> int:
@@ -431,13 +423,19 @@ class SharedLog:
         return self._starts()[-1]
 
     @property
-    def _position(self) -> Position:
+    def position(self) -> Position:
+        """That of the last record that was read."""
         return self._decoder.position if self._decoder else Position()
+
+    @property
+    def read_bytes(self) -> int:
+        """About how many bytes were read since the node began to follow the log."""
+        return self._decoder.read_bytes if self._decoder else 0
 
     @property
     def last_log_id(self) -> LogId:
         """Id of the newest entry that was read."""
-        index = self._position.index
+        index = self.position.index
         return LogId(self.term, index) if index else LogId.ZERO
 
     def bytes_since(self, index: int) -> int:
@@ -592,8 +590,8 @@ class SharedLog:
         tail = await self._call("find the end of the log", partial(self.store.tail, furthest))
         if tail < furthest.position:
             raise self._lost(f"it ends at record {tail}, the node has read {furthest.position}")
-        await self._until(lambda: self._position.sequence >= tail, outlasts_apply=True)
-        return self._position.index
+        await self._until(lambda: self.position.sequence >= tail, outlasts_apply=True)
+        return self.position.index
 
     async def _until(self, is_reached: Callable[[], bool], *, outlasts_apply: bool = False) -> None:
         """Wait as long as records are read: the node may have much to catch up."""
@@ -627,7 +625,7 @@ class SharedLog:
 
     async def request_snapshot(self) -> None:
         """Store a mark; it counts unless another node's is on its way."""
-        await self._store_own("mark", pack_mark(self._position.sequence))
+        await self._store_own("mark", pack_mark(self.position.sequence))
 
     @property
     def retention(self) -> Retention:
@@ -696,7 +694,7 @@ class SharedLog:
     async def _tell(self, state: bytes) -> None:
         """Append a `state` record, and return when this node has read it."""
         told_at = await self._store_own("state", state)
-        await self._until(lambda: self._position.sequence >= told_at, outlasts_apply=True)
+        await self._until(lambda: self.position.sequence >= told_at, outlasts_apply=True)
 
     async def nodes_without_snapshots(self, count: int, after_index: int) -> list[str]:
         """Return the live nodes that have told of fewer snapshots after an index."""
@@ -732,7 +730,7 @@ class SharedLog:
         if self._decoder and (reached := self._decoder.marks.get(index)):
             await self._repeat_header(reached.position, metadata.format)
         told_at = await self._store_own("state", pack_state(self.node_name, index, checksum))
-        await self._until(lambda: self._position.sequence >= told_at)
+        await self._until(lambda: self.position.sequence >= told_at)
         mark = self._decoder.marks.get(index) if self._decoder else None
         # Before a version entry each node uploads: all are about to stop, and some get killed.
         if mark is None or not (mark.uploader == self.node_name or mark.precedes_version):
@@ -831,7 +829,7 @@ class SharedLog:
                 described, members = await self.store.describe(), await self.store.members()
         except TimeoutError:
             raise CommitLogError(f"the servers of {self.store.name} do not answer") from None
-        last = max([self._position.sequence, *(one.position for one in members)])
+        last = max([self.position.sequence, *(one.position for one in members)])
         nodes = [
             {"node": readable(name), "address": address, "unread_messages": last - position}
             for name, address, position, _ in members

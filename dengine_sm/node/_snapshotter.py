@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, cast
@@ -95,7 +95,7 @@ class Snapshotter:
         self._required = 0
         """A snapshot is due until one reaches this index."""
         self._is_stopping = False
-        self._previous_index = 0
+        self.previous_index = 0
         """Where the snapshot before the newest ended."""
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
@@ -123,8 +123,12 @@ class Snapshotter:
         """Find the newest snapshot."""
         self.newest = next(iter(self._store.list()), None)
 
-    async def run(self) -> None:
-        """Take a snapshot whenever one is due; after a failure the log is kept."""
+    async def run(self, on_poll: Callable[[], Awaitable[None]]) -> None:
+        """Take a snapshot whenever one is due; after a failure the log is kept.
+
+        Args:
+            on_poll: other work that watches the log, and so needs no timer of its own.
+        """
         self._was_due = not self._log.is_shared and self._is_due()
         await self._forget_damaged()
         pause_s, last = _POLL_S, self._log.last_log_id
@@ -135,6 +139,7 @@ class Snapshotter:
             self._require_in_place()
             if damage := damage_in(self._manager.machine):  # an idle node would not notice
                 self._on_damage(damage)
+            await on_poll()
             if self._manager.is_rebuilding or self._writing.locked() or not self._is_due():
                 continue
             try:
@@ -353,7 +358,7 @@ class Snapshotter:
                     checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()
-                self._previous_index = self.index
+                self.previous_index = self.index
                 self.newest = await self._publish(directory, metadata, sessions, length)
                 self._was_due = False
             except CorruptionError as exc:
@@ -428,7 +433,7 @@ class Snapshotter:
     def _count_at_stop(self, times_ms: Sequence[int]) -> int:
         """Count as `kept_count` does at a stop; the newest stretch of the log stands for each."""
         room_bytes = min(self._min_log_bytes, self._log.max_bytes / 8)
-        each_bytes = self.size_bytes + self._log.bytes_since(self._previous_index) + 1
+        each_bytes = self.size_bytes + self._log.bytes_since(self.previous_index) + 1
         return min(int(room_bytes // each_bytes), len(times_ms) + 1, _KEPT_AT_STOP)
 
     def _count_within_retention(self, times_ms: Sequence[int]) -> int:

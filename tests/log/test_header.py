@@ -115,14 +115,14 @@ async def snapshot(tmp_path):
 )
 async def test_another_application_is_refused_without_a_trace(site, first, second, advice):
     async with site.node(first) as node:
-        end = core_of(node).log._position.sequence
+        end = core_of(node).log.position.sequence
 
         with pytest.raises(ConfigError, match=f"(?=.*a log of its own).*{advice}"):
             await site.visit(second)
 
         assert len((await node.describe_log())["nodes"]) == 1
         await core_of(node).log.read_barrier()
-        assert core_of(node).log._position.sequence == end
+        assert core_of(node).log.position.sequence == end
     assert [one.name for one in (site.directory / "node-1").rglob("*")] == ["LOCK"]
 
 

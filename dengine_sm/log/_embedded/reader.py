@@ -31,6 +31,7 @@ from dengine_sm.log.contract import PurgedError
 
 _LOOK_S = 0.002
 """Least time between two looks at the path; no node starts on another log so fast."""
+_READ_BYTES = 1 << 20
 
 
 class SyncedEnd:
@@ -161,18 +162,27 @@ class Tail:
                 end = os.fstat(fd).st_size if end is None else end
                 if end < base or os.pread(fd, len(head), at) != head:
                     raise PurgedError("the log was replaced")
-                frames = self._passing(segment, os.pread(fd, end - base, base))
+                frames = self._passing(segment, fd, end)
                 first_index = max(after, self.index) + 1
                 yield from decode_frames(fd, segment, frames, segment.next_index, first_index)
         except OSError:
             with storage_errors(segment.path, "read"):
                 raise
 
-    def _passing(self, segment: Segment, data: bytes) -> Iterator[Frame]:
-        """Yield the frames in data that follows `segment.end`, and move that end past each."""
-        base = segment.end
-        for offset, count, payload in frames_in(data, segment, base, base):
-            segment.next_index += count
-            segment.end = offset + FRAME.size + len(payload)
-            self._frame = offset, data[offset - base : offset - base + FRAME.size]
-            yield offset, count, payload
+    def _passing(self, segment: Segment, fd: int, end: int) -> Iterator[Frame]:
+        """Yield the frames from `segment.end` up to an offset, and move that end past each."""
+        size = _READ_BYTES
+        while True:
+            base = segment.end
+            data = os.pread(fd, min(size, end - base), base)
+            for offset, count, payload in frames_in(data, segment, base, base):
+                segment.next_index += count
+                segment.end = offset + FRAME.size + len(payload)
+                self._frame = offset, data[offset - base : offset - base + FRAME.size]
+                yield offset, count, payload
+            if len(data) < size:
+                return
+            # Without progress, the next frame is either larger than what was read, or not valid.
+            size = _READ_BYTES if segment.end > base else FRAME.size + FRAME.unpack_from(data)[0]
+            if segment.end == base and size <= len(data):
+                return

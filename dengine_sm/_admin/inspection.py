@@ -1,0 +1,124 @@
+"""Answers an operator from an excerpt of a `Machine`'s state, as a temporary node would.
+
+No node runs, so nothing can publish a snapshot of the excerpt, or write to the log.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from contextvars import Context
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import attrs
+
+from dengine_sm._admin.visit import VISITOR
+from dengine_sm._base.clock import PRESENT
+from dengine_sm._base.points_in_time import shown
+from dengine_sm._history.excerpts import Excerpt, unless_left_out
+from dengine_sm._history.shared_log import OnServers
+from dengine_sm.application import Application, Machine
+from dengine_sm.application._internal import admin
+from dengine_sm.storage._memory import MemoryEngine
+
+
+@attrs.frozen
+class Inspection:
+    """The questions that an excerpt answers."""
+
+    _application: Application
+    _excerpt: Excerpt
+    _backend: str
+    _log: OnServers | None
+
+    def jobs(self, kind: str) -> list[dict[str, Any]]:
+        """Return all tasks or timers."""
+        # Elapsed time goes on only while a node runs.
+        elapsed_ms = max([0, *(one.elapsed_ms for one in (self._log.nodes() if self._log else ()))])
+        PRESENT.set((time.time_ns() // 10**6, elapsed_ms))
+        found: list[Any] = []
+        cursor: str | None = ""
+        with self._application.state.reading() as scope:
+            while cursor is not None:
+                items, cursor = admin.page(scope, kind, cursor)
+                found += json.loads(json.dumps(items))
+        return found
+
+    def status(self) -> dict[str, Any]:
+        """Return what `Client.status` does; only the part on the data, unless of a shared log."""
+        last, facts = self._excerpt.progress.last_applied, self._excerpt.facts
+        position = {"last_applied": attrs.asdict(last), "commit_index": last.index}
+        entries = self._application.len()
+        machine = json.loads(json.dumps(self._application.describe_machine()))
+        if (log := self._log) is None:
+            return position | {"entries": entries, "machine": machine}
+        divergence = log.divergence or (facts and facts.divergence)
+        since = shown(log.oldest.time_ms) if log.oldest.time_ms else None
+        return {
+            "name": VISITOR,
+            "backend": self._backend,
+            "running": True,
+            **position,
+            "first_index": log.oldest.index + 1,
+            "last_log_id": {"term": log.term, "index": last.index},
+            "entries": entries,
+            "in_flight": 0,
+            "state_bytes": facts.state_bytes if facts else self._excerpt.size_bytes,
+            "snapshot": log.newest and attrs.asdict(log.newest),
+            "history": {"position": log.oldest.index, "since": since},
+            "failure": None,
+            "backup": None,
+            "shared_log": log.describe() | ({"divergence": divergence} if divergence else {}),
+            "machine": machine,
+        }
+
+
+Question: TypeAlias = Callable[[Inspection], Any]
+
+
+class _OnExcerpt(MemoryEngine):
+    """An engine whose read views are an excerpt."""
+
+    def __init__(self, directory: Path, excerpt: Excerpt) -> None:
+        self._excerpt = excerpt
+        super().__init__(directory)
+
+    def open(self) -> None:
+        super().open()
+        self.get = self._excerpt.held  # type: ignore[method-assign, assignment]
+
+    def view(self) -> Any:
+        return self._excerpt
+
+
+def answer(
+    question: Question,
+    excerpt: Excerpt | None,
+    machine: type[Machine],
+    backend: str,
+    scratch: Path,
+    log: OnServers | None,
+) -> Any:
+    """Return the answer; None if it takes a node.
+
+    Args:
+        question: calls a method of `Inspection`.
+        excerpt: of the present state.
+        machine: the application's class, or a stand-in.
+        backend: the name that a node would show.
+        scratch: an existing directory.
+        log: the shared log that the excerpt is from, if any.
+    """
+
+    def ask(excerpt: Excerpt) -> Any:
+        create: Any = machine.dengine_sm_backends()[0].on_engine
+        application = create(scratch, _OnExcerpt(scratch, excerpt))
+        application.start()
+        try:
+            return Context().run(question, Inspection(application, excerpt, backend, log))
+        finally:
+            application.stop()
+
+    return None if log and log.is_sealed else unless_left_out(excerpt, ask)

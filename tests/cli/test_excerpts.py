@@ -1,0 +1,456 @@
+"""`status`, the lists of jobs and `plan` read an excerpt of the state, and say what a node says."""
+
+import json
+import random
+import uuid
+import zlib
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Annotated
+
+import pytest
+from admin.test_past import files_in
+from dengine_sm_postgres._store import PostgresStore
+from releases.data.read_1602308 import unpack
+from support.cli import cli, cli_json
+from support.effort import EFFORT
+from support.polling import until
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+
+from dengine_sm import (
+    Machine,
+    Part,
+    StoredAs,
+    Table,
+    Timer,
+    after_commit,
+    command,
+    connect,
+    query,
+    table,
+    task,
+)
+from dengine_sm._admin import inspection
+from dengine_sm._history import excerpts
+from dengine_sm._history.shared_log import OnServers
+from dengine_sm._history.source import InDirectory, range_of
+from dengine_sm.application import pending_tasks
+from dengine_sm.application._runtime import excerpt
+from dengine_sm.cli import _dump, _history_options, _visit
+from dengine_sm.contract import LogId
+from dengine_sm.log._embedded import reader
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.node import _excerpts
+
+pytestmark = pytest.mark.slow
+
+NEVER = 1 << 60
+DAY = timedelta(days=1)
+
+
+@task(retry_delay=DAY, max_retry_delay=DAY)
+def mail(number: int) -> None:
+    if number % 3:
+        raise OSError("the mail server is down")
+
+
+@dataclass
+class Parcel:
+    label: str
+    shelf: int
+
+
+@dataclass
+class HeavyParcel(Parcel):
+    grams: int = 0
+
+
+class Calls(Part):
+    alarms: dict[int, Timer]
+    motto: str = ""
+
+    @command
+    def store(self, first: int, count: int) -> None:
+        for number in range(first, first + count):
+            self.parcels[number] = Parcel(f"parcel {number} " * 10, number % 50)
+
+    @command
+    def empty(self) -> None:
+        self.parcels.clear()
+
+    @command
+    def announce(self, number: int) -> None:
+        after_commit(mail, number)
+
+    @command
+    def set_alarms(self, first: int, count: int) -> None:
+        for number in range(first, first + count):
+            self.alarms[number] = self.call_later(DAY, Calls.store, number, 1)
+
+    @command
+    def cancel_alarms(self, first: int, count: int) -> None:
+        for number in range(first, first + count):
+            if timer := self.alarms.pop(number, None):
+                self.cancel(timer)
+
+    @command
+    def doom(self) -> None:
+        self.call_later(timedelta(0), Calls.crash)
+
+    @command
+    def crash(self) -> None:
+        raise ZeroDivisionError
+
+    @command
+    def say(self, motto: str) -> None:
+        self.motto = motto
+
+    @query
+    def has_new_tasks(self) -> bool:
+        return any(one.state == "pending" for one in pending_tasks(self))
+
+
+class Depot(Calls, Machine):
+    parcels: Table[int, Parcel] = table()
+
+
+class Renamed(Calls, Machine, data_name="Depot"):
+    boxes: Annotated[Table[int, Parcel], StoredAs("parcels")] = table()
+
+    @property
+    def parcels(self):
+        return self.boxes
+
+
+class Extended(Calls, Machine, data_name="Depot"):
+    parcels: Table[int, HeavyParcel] = table()
+    vans: Table[int, Parcel] = table(indexes=["shelf"])
+    opens_at: int = 8
+
+
+class Indexed(Calls, Machine, data_name="Depot"):
+    parcels: Table[int, Parcel] = table(unique=["shelf"])
+
+
+class Idle(Machine, data_name="Depot"):
+    """Has no command for the stored timers."""
+
+    parcels: Table[int, Parcel] = table()
+    alarms: dict[int, Timer]
+    motto: str = ""
+
+
+def machine(cls):
+    return "--machine", f"{__name__}:{cls.__name__}"
+
+
+STATUS, TASKS, TIMERS = ("status",), ("tasks", "list"), ("timers", "list")
+SMALL_JOBS = [STATUS, TASKS, TIMERS, (*TIMERS, *machine(Depot))]
+SMALL_JOBS += [("plan", *machine(cls)) for cls in (Extended, Renamed, Idle)]
+
+
+@pytest.fixture(autouse=True)
+def _on_a_laptop(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "laptop"))
+
+
+@pytest.fixture
+def url(postgres_dsn):  # noqa: F811 - the fixture
+    return f"{postgres_dsn}?schema=log_{uuid.uuid4().hex}"
+
+
+@pytest.fixture(params=["directory", "url"])
+def where(request):
+    return "data/" if request.param == "directory" else request.getfixturevalue("url")
+
+
+@contextmanager
+def service(where, every_bytes=1, cls=Depot, **options):
+    """Run the service on another computer; with `NEVER`, it records as little as 0.4.0 does."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_excerpts, "EVERY_BYTES", every_bytes)
+        patch.setattr(_excerpts, "_BYTES_PER_ROW", 0)
+        with pytest.MonkeyPatch.context() as host:
+            host.setenv("DENGINE_SM_CACHE_DIR", str(Path("server").absolute()))
+            depot = connect(cls, where, host=True, **options)
+            depot.query(cls.has_new_tasks)
+        with depot:
+            yield depot
+            until(lambda: not depot.query(cls.has_new_tasks))
+
+
+@contextmanager
+def forbidding(*places):
+    def refuse(*_, **__):
+        pytest.fail("it has read more than it needs")
+
+    with pytest.MonkeyPatch.context() as patch:
+        for owner, name in places:
+            patch.setattr(owner, name, refuse)
+        yield
+
+
+WHOLE_STATE = (_visit, "visiting"), (_dump, "rows_of")
+SNAPSHOT = (_visit, "range_of"), (_history_options, "range_of")
+
+
+def output_of(words, where):
+    result = cli(*words, "--target", where, "--json", code=None)
+    return result.exit_code, [*map(json.loads, result.stdout.splitlines())]
+
+
+def output_of_whole_state(words, where):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(inspection, "answer", lambda *_: None)
+        patch.setattr(excerpts, "unless_left_out", lambda *_: None)
+        return output_of(words, where)
+
+
+def assert_same(words, where, *forbidden):
+    with forbidding(*forbidden):
+        code, observed = output_of(words, where)
+    expected_code, expected = output_of_whole_state(words, where)
+    assert (expected_code, len(expected)) == (code, len(observed))
+    for one, other in zip(expected, observed, strict=True):
+        assert [*one] == [*other]
+        if one.get("due") and other.get("due"):  # elapsed time pauses, so they move with the clock
+            late = datetime.fromisoformat(one.pop("due")) - datetime.fromisoformat(other.pop("due"))
+            assert abs(late) < timedelta(minutes=10)
+        if one.get("shared_log"):  # the temporary node announces itself, and a stopped one expires
+            assert [*one.pop("shared_log")] == [*other.pop("shared_log")]
+            assert one.pop("state_bytes") > 0 < other.pop("state_bytes")  # both are estimates
+            # The temporary node names only a snapshot that it has taken itself.
+            newest = other.pop("snapshot")
+            assert one.pop("snapshot") in (None, newest)
+            assert other["first_index"] <= (newest["index"] + 1 if newest else 1)
+        assert one == other
+    return observed
+
+
+def act(depot, rng):
+    first, count = rng.randrange(300), rng.randrange(1, 150)
+    calls = [
+        (Calls.store, first, count),
+        (Calls.set_alarms, first, count),
+        (Calls.cancel_alarms, first, count),
+        (Calls.announce, first),
+        (Calls.announce, first),
+        (Calls.say, "x" * rng.choice([1, 5000])),
+        (Calls.empty,),
+        (Calls.doom,),
+    ]
+    for call, *arguments in rng.sample(calls, 6):
+        depot.once(uuid.uuid4().hex).execute(call, *arguments)
+
+
+@pytest.mark.parametrize("seed", range(EFFORT))
+def test_an_excerpt_answers_as_the_whole_state_does_throughout_a_history(where, seed):
+    rng = random.Random(f"{seed} {where[:4]}")
+    events = ["snapshot", "purge", "restore", "rename"]
+    rng.shuffle(events)
+    cls = Depot
+    for event in ["", *events]:
+        with service(where, rng.choice([1, NEVER]), cls) as depot:
+            act(depot, rng)
+        if event == "restore" and where.endswith("/"):
+            cli("restore", where, "--target", where := "restored/")
+        elif event in ("snapshot", "purge"):
+            cli(event, "--target", where, *["--yes"] * (event == "purge"))
+        cls = Renamed if event == "rename" else cls
+        assert_same(STATUS, where, *WHOLE_STATE)
+        with service(where, 1, cls) as depot:
+            act(depot, rng)
+        with service(where, NEVER, cls) as depot:
+            act(depot, rng)
+        for words in rng.sample(SMALL_JOBS, 3 if EFFORT == 1 else len(SMALL_JOBS)):
+            assert_same(words, where, *WHOLE_STATE, *SNAPSHOT)
+
+
+@pytest.mark.parametrize("every_bytes", [1, NEVER])
+def test_all_small_jobs_agree_on_a_backup_and_an_archive(every_bytes):
+    Path("safe").mkdir()
+    with service("data/", every_bytes, backup="safe") as depot:
+        act(depot, random.Random(1))
+        depot.execute(Calls.set_alarms, 1000, 120)
+        depot.execute(Calls.announce, 1)
+    cli("backup", "monday.tar", "--target", "data/")
+    before = files_in(Path())
+
+    for words in SMALL_JOBS:
+        assert assert_same(words, "safe", *WHOLE_STATE, *SNAPSHOT * (every_bytes == 1))
+        assert_same(words, "monday.tar", *WHOLE_STATE)
+
+    assert before == files_in(Path())
+
+
+@pytest.mark.parametrize(
+    ("release", "case", "place"),
+    [
+        ("117e0d6", "machine-file-killed", "data"),
+        ("117e0d6", "machine-file-backup", "backup"),
+        ("601bf51", "machine-file-purged-killed", "data"),
+        ("1602308", "machine-file-nosnapshot-killed", "data"),
+        ("6286cdb", "machine-stopped", "data"),
+    ],
+)
+def test_the_data_of_earlier_releases_gives_the_same(release, case, place):
+    unpack(Path(__file__).parents[1] / f"releases/data/{release}.tar.xz", case)
+
+    for words in (STATUS, TASKS, TIMERS):
+        # The log of that release has calls, and a node says that it needs their code.
+        assert_same(words, place, *WHOLE_STATE * (release != "6286cdb"))
+
+
+@pytest.mark.parametrize("every_bytes", [1, NEVER])
+def test_a_plan_that_checks_rows_reads_them(every_bytes):
+    with service("data/", every_bytes) as depot:
+        depot.execute(Calls.store, 0, 51)
+
+    code, [found] = output_of(("plan", *machine(Indexed)), "data/")
+
+    problem = "parcels[50] does not fit the index 'shelf': parcels[0] has the same value"
+    assert (code, found["problems"]) == (1, [problem])
+
+
+def test_the_bytes_that_are_read_do_not_grow_with_the_data(url, monkeypatch):
+    def bytes_read():
+        sizes, read = [], PostgresStore.read
+
+        async def counting(store, after):
+            records = await read(store, after)
+            sizes.extend(len(one.data) for one in records if one.position > after.position)
+            return records
+
+        with monkeypatch.context() as patch, forbidding((PostgresStore, "read_blob")):
+            patch.setattr(PostgresStore, "read", counting)
+            patch.setattr(OnServers, "starts", lambda _: [LogId.ZERO])  # one read, of any log
+            return cli_json("status", "--target", url)[0]["entries"], sum(sizes)
+
+    def grow(first, stop):
+        with service(url, 100_000) as depot:
+            for number in range(first, stop, 100):
+                depot.execute(Calls.store, number, 100)
+        return bytes_read()
+
+    grow(0, 1000)
+    cli("snapshot", "--target", url)
+    small, large = grow(1000, 2000), grow(2000, 20_000)
+
+    assert (small[0], large[0]) == (2000, 20_000)
+    assert large[1] < 1.5 * small[1] + 100_000
+
+
+def test_filtering_holds_no_more_rows_as_the_data_grows(monkeypatch):
+    monkeypatch.setattr(excerpt, "_SAMPLED_ROWS", 1000)
+    held = []
+    for count in (100, 10_000):
+        with service("data/", NEVER) as depot:
+            depot.once(str(count)).execute(Calls.store, 0, count)
+            depot.execute(Calls.empty)
+            depot.execute(Calls.store, 0, count)
+        cli("snapshot", "--target", "data/")
+        found = excerpts.excerpt_of(range_of(InDirectory(Path("data")), None, None), int)
+        held.append((len(found), len(found._sizes) <= 1000))
+        with service("data/", NEVER) as depot:
+            size_bytes = depot.status()["state_bytes"]
+
+    assert held == [(held[0][0], True)] * 2
+    assert found.size_bytes == pytest.approx(size_bytes, rel=0.5)
+
+
+def test_a_node_records_an_excerpt_of_a_state_that_it_has_downloaded(url):
+    with service("data/", NEVER) as depot:
+        depot.execute(Calls.store, 0, 1000)
+    cli("move", "data/", "--target", url)
+
+    with service(url, 100_000) as depot:
+        depot.execute(Calls.store, 1000, 1)
+
+    assert assert_same(STATUS, url, *WHOLE_STATE, *SNAPSHOT)[0]["entries"] == 1001
+
+
+def test_a_plan_reads_the_end_of_a_running_directory():
+    with service("data/") as depot:
+        depot.execute(Calls.store, 0, 10)
+        until(lambda: excerpts.recorded_excerpt(InDirectory(Path("data"))))
+
+        [found] = assert_same(("plan", *machine(Extended)), "data/", *WHOLE_STATE, *SNAPSHOT)
+
+    assert {"opens_at", "vans"} <= {one["place"].partition("[")[0] for one in found["changes"]}
+
+
+def recorded_in(path):
+    source = InDirectory(Path(path))
+    entries = (one for block in source.blocks(source.starts()[0]) for one in block.payloads)
+    return [zlib.decompress(one[3:]) for one in entries if one.startswith(excerpt.MAGIC)]
+
+
+@pytest.mark.parametrize("cause", ["small data", "no write", "many jobs"])
+def test_a_node_records_nothing_without_need_or_at_great_cost(cause, monkeypatch):
+    monkeypatch.setattr(excerpt, "MOST_JOBS", 10)
+    with service("data/", NEVER) as depot:
+        depot.execute(Calls.set_alarms, 0, 11 if cause == "many jobs" else 0)
+
+    with service("data/", _excerpts.EVERY_BYTES if cause == "small data" else 1) as depot:
+        if cause != "no write":
+            depot.execute(Calls.store, 0, 10)
+
+    assert recorded_in("data") == []
+    assert_same(TIMERS, "data/", *WHOLE_STATE)
+
+
+def test_a_purge_erases_the_old_excerpts_and_the_service_records_a_new_one():
+    with service("data/", 20_000) as depot:
+        depot.execute(Calls.say, "a secret")
+        depot.execute(Calls.store, 0, 200)
+        until(lambda: any(b"a secret" in one for one in recorded_in("data")))
+        depot.execute(Calls.say, "")
+
+        cli("purge", "--target", "data/", "--yes")
+
+        assert not any(b"a secret" in one for one in until(lambda: recorded_in("data")))
+
+
+def test_damage_after_an_excerpt_is_reported():
+    with service("data/") as depot:
+        depot.execute(Calls.store, 0, 10)
+    with service("data/", NEVER) as depot:
+        depot.execute(Calls.say, "undamaged")
+        depot.execute(Calls.store, 10, 10)
+    [path] = [one for one, data in files_in(Path("data/log")).items() if b"undamaged" in data]
+    path.write_bytes(path.read_bytes().replace(b"undamaged", b"UNDAMAGED"))
+
+    assert "damaged" in cli("status", "--target", "data/", code=4).output
+
+
+def test_a_status_has_the_alarm_that_a_node_has_recorded(url, monkeypatch):
+    with service(url) as depot, monkeypatch.context() as patch:
+        depot.execute(Calls.store, 0, 10)
+        assert "divergence" not in cli_json("status", "--target", url)[0]["shared_log"]
+        patch.setattr(SharedLog, "divergence", "the replicas have diverged")
+
+        until(lambda: "divergence" in cli_json("status", "--target", url)[0]["shared_log"])
+
+
+def test_a_sealed_log_is_refused(url, monkeypatch):
+    monkeypatch.setattr(OnServers, "nodes", lambda _: [])
+    with service(url) as depot:
+        depot.execute(Calls.store, 0, 10)
+    cli("move", url, "--target", "moved/")
+
+    assert "sealed" in cli("status", "--target", url, code=None).output
+    assert_same(STATUS, "moved/", *WHOLE_STATE)
+
+
+@pytest.mark.parametrize("read_bytes", [13, 100, 5000])
+def test_the_log_is_read_in_pieces_of_any_size(read_bytes, monkeypatch):
+    with service("data/") as depot:
+        act(depot, random.Random(2))
+    source = InDirectory(Path("data"))
+    expected = [entry for block in source.blocks(LogId.ZERO) for entry in block]
+    monkeypatch.setattr(reader, "_READ_BYTES", read_bytes)
+
+    assert expected == [entry for block in source.blocks(LogId.ZERO) for entry in block]
