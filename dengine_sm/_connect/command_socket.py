@@ -17,12 +17,14 @@ import socket
 from contextlib import suppress
 from enum import IntEnum
 from struct import Struct
-from typing import cast
+from typing import Any, cast
 
 from dengine_sm._base.signals import raise_interruption
+from dengine_sm._connect.query_thread import CHUNK_BYTES, NO_SIGNAL, QueryThread
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import _unix
 from dengine_sm.server._calls import run_query
 
@@ -30,9 +32,6 @@ MOST_BYTES = 256 << 20
 """The largest message on the private sockets; a `Client` accepts the same size."""
 _SIZE, _HEAD = Struct(">I"), Struct(">IB")
 _QUERY_BIT = 1 << 31
-_CHUNK_BYTES = 1 << 16
-_NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
-"""Suppresses SIGPIPE, in case the program dies of it. Not every platform has this flag."""
 
 
 class Answer(IntEnum):
@@ -85,7 +84,7 @@ class CommandClient:
                 connection.settimeout(timeout_s)
             self._asking = connection if is_query else None
             head = _SIZE.pack(len(command) | _QUERY_BIT * is_query)
-            connection.sendall(head + command, _NO_SIGNAL)
+            connection.sendall(head + command, NO_SIGNAL)
             is_sent = True
             data = _read(connection, b"", _HEAD.size)
             size, outcome = _HEAD.unpack_from(data)
@@ -110,7 +109,7 @@ class CommandClient:
 def _read(connection: socket.socket, begun: bytes, size: int) -> bytes:
     parts, size = [begun], size - len(begun)
     while size > 0:
-        if not (part := connection.recv(_CHUNK_BYTES)):
+        if not (part := connection.recv(CHUNK_BYTES)):
             raise ConnectionResetError("the host has stopped")
         parts.append(part)
         size -= len(part)
@@ -128,6 +127,8 @@ class CommandServer(asyncio.Protocol):
     def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
         self._node, self._transports, self._data = node, transports, bytearray()
         self._query: asyncio.Task[None] | None = None
+        self._thread: QueryThread | None = None
+        self._has_commands = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -137,6 +138,8 @@ class CommandServer(asyncio.Protocol):
         self._transports.discard(self._transport)
         if self._query is not None:  # its caller has given up
             self._query.cancel()
+        if self._thread is not None:
+            self._thread.hang_up()
 
     def data_received(self, data: bytes) -> None:
         self._data += data
@@ -150,20 +153,34 @@ class CommandServer(asyncio.Protocol):
             if is_query:
                 self._query = asyncio.create_task(self._run_query(command))
             else:
+                self._has_commands = True
                 self._run(command)
 
     async def _run_query(self, query: bytes) -> None:
-        outcome, value = Answer.NOT_RUN, None
+        result = None
         try:
-            # The caller repeats a query without a result over gRPC, which has the errors' codes.
             with suppress(Exception):
                 result = await run_query(self._node, query)
-                if len(result.value or b"") < MOST_BYTES:
-                    outcome = Answer.APPLIED if result.succeeded else Answer.REJECTED
-                    value = result.value
         finally:
             self._query = None
-            self._write(outcome, value)
+            self._write(*_answer_for(result))
+        # A command would have to wait for the thread to hand the connection back.
+        if result is not None and not self._has_commands and core_of(self._node).reads.is_current():
+            self._thread = QueryThread(self._transport, self._answer_here, self.data_received)
+            self._thread.start()
+
+    def _answer_here(self, data: bytes) -> bytes | None:
+        """Answer one whole query in this thread, unless it has to wait for the node."""
+        query, reads, result = data[_SIZE.size :], core_of(self._node).reads, None
+        if data[: _SIZE.size] != _SIZE.pack(len(query) | _QUERY_BIT) or not reads.is_current():
+            return None
+
+        def read(can: Any) -> Any:
+            return can.machine.answer_query(query)
+
+        with suppress(Exception):
+            result = reads.query_here(read)
+        return _framed(*_answer_for(result))
 
     def _run(self, command: bytes) -> None:
         try:
@@ -183,4 +200,15 @@ class CommandServer(asyncio.Protocol):
 
     def _write(self, outcome: Answer, value: bytes | None = None) -> None:
         if not self._transport.is_closing():
-            self._transport.write(_HEAD.pack(len(value or b""), outcome) + (value or b""))
+            self._transport.write(_framed(outcome, value))
+
+
+def _framed(outcome: Answer, value: bytes | None) -> bytes:
+    return _HEAD.pack(len(value or b""), outcome) + (value or b"")
+
+
+def _answer_for(result: ApplyResult | None) -> tuple[Answer, bytes | None]:
+    # The caller repeats a query without a result over gRPC, which has the errors' codes.
+    if result is None or len(result.value or b"") >= MOST_BYTES:
+        return Answer.NOT_RUN, None
+    return Answer.APPLIED if result.succeeded else Answer.REJECTED, result.value

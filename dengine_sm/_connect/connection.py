@@ -441,8 +441,10 @@ class Connection(_Base[M], BlockingBase):
     def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query; it sees every command that has returned, in any process."""
         with spans.of_call(call, "caller"):
+            schema_error = None
             try:
-                return self._local().run(self._local_query(call, args, kwargs))
+                if not (local := self._local()).has_outgrown:
+                    return local.run(self._local_query(call, args, kwargs))
             except NotLocalError as exc:
                 schema_error = exc.schema_error
             call = own_method(Query, call, self._machine)

@@ -23,7 +23,7 @@ from dengine_sm.node._session import awaits_deploy
 T = TypeVar("T")
 
 _SOCKETS = 32
-"""So many blocking callers at a time use the command socket; further ones go through the router."""
+"""So many commands, and as many queries, use the command socket at a time; others the router."""
 
 
 class Dispatcher(LoopThread):
@@ -39,8 +39,9 @@ class Dispatcher(LoopThread):
         self.router, self.hosting, self.local = router, router.hosting, local
         self._directory = self.hosting.directory if self.hosting else None
         path = self.hosting and str(self.hosting.directory.command_socket)
-        self._sockets = [CommandClient(path, router.timeout_s) for _ in range(_SOCKETS) if path]
-        self._idle = [*self._sockets]
+        self._sockets = [CommandClient(path, router.timeout_s) for _ in range(2 * _SOCKETS) if path]
+        # The host answers sooner on a connection that carries only queries.
+        self._idle, self._idle_for_queries = self._sockets[:_SOCKETS], self._sockets[_SOCKETS:]
         self._is_closing = False
         self._takes_queries: tuple[CodeFingerprint | None, bool] = None, False
         """The host that got the last query, and whether queries to it use the command socket."""
@@ -116,7 +117,7 @@ class Dispatcher(LoopThread):
         if not takes_queries:
             return None
         try:
-            socket = self._idle.pop()
+            socket = self._idle_for_queries.pop()
         except IndexError:
             return None
         try:
@@ -128,7 +129,7 @@ class Dispatcher(LoopThread):
         finally:
             if self._is_closing:  # `close` may have given up waiting for this socket
                 socket.close()
-            self._idle.append(socket)
+            self._idle_for_queries.append(socket)
         return result if hosting.own.host is host else None  # a successor may have other code
 
     def _try_socket(
@@ -166,7 +167,8 @@ class Dispatcher(LoopThread):
             raise too_late(self.router.timeout_s, True) from None
 
     def _is_busy(self) -> bool:
-        return len(self._idle) < len(self._sockets) or bool(self.local and self.local.running)
+        idle = len(self._idle) + len(self._idle_for_queries)
+        return idle < len(self._sockets) or bool(self.local and self.local.running)
 
     def close(self) -> None:
         """Let the calls under way finish; then close the router, and end the thread."""

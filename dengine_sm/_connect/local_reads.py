@@ -127,6 +127,11 @@ class LocalReader:
         self.is_closed = False
         self._threads = QueryThreads()
 
+    @property
+    def has_outgrown(self) -> bool:
+        """Whether the host answers all queries, for as long as this process does not host."""
+        return self._retry_s == math.inf and not (self._hosting and self._hosting.node)
+
     def run(self, query: Callable[[ReadableState], T], since_s: float | None = None) -> T:
         """Call a function with the present state.
 

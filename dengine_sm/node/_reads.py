@@ -252,6 +252,17 @@ class Reads:
             except TimeoutError:
                 self._unapplied = synced
 
+    def is_current(self) -> bool:
+        """Tell whether a linearizable query may begin now, without waiting; for any thread."""
+        synced = 0 if self._files is None else self._files.synced_index
+        return self._shared is None and synced <= self._applier.applied.index
+
+    def query_here(self, read: Callable[[Capabilities], T]) -> T:
+        """Run a user's query in this thread, without a barrier or a repair."""
+        context = copy_context()
+        context.run(PRESENT.set, self._clock.present())
+        return context.run(contained, read, self._running())
+
     async def _query(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
         """Run a user's query at the present time."""
         context = copy_context()

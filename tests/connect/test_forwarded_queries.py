@@ -8,17 +8,19 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from releases.processes import Release
 from support.applications import IMPORTS
-from support.polling import until
+from support.polling import until, until_async
 from support.site import site, source
 
 from dengine_sm import ClientError, CommandFailed, connect
-from dengine_sm._connect import dispatcher, router
+from dengine_sm._connect import command_socket, dispatcher, query_thread, router
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm.errors import ProposalOutcomeUnknown
+from dengine_sm.node._internal import core_of
 
 pytestmark = pytest.mark.slow
 
@@ -75,6 +77,72 @@ def test_only_the_first_query_uses_grpc(host, tmp_path, over_grpc):
             show(worker, "self.users[9]")
 
     assert len(over_grpc) == 1
+
+
+@pytest.fixture
+def on_the_loop(monkeypatch):
+    ran, run_query = [], command_socket.run_query
+    monkeypatch.setattr(command_socket, "run_query", lambda *a: ran.append(1) or run_query(*a))
+    monkeypatch.setattr(query_thread, "_IDLE_S", 60)
+    return ran
+
+
+def test_further_queries_of_a_connection_skip_the_event_loop(host, tmp_path, on_the_loop):
+    with connect(SITE, tmp_path, local_queries=False) as worker:
+        for number in range(10):
+            worker.execute(SITE.do, f"self.users[{number}] = User('ann')")
+            assert show(worker, "len(self.users)") == str(number + 1)
+        assert len(on_the_loop) <= 3  # an entry of the node's own may be under way
+
+        # Neither is moved in one piece.
+        assert show(worker, f"len({'x' * 300_000!r})") == "300000"
+        assert show(worker, "'y' * 3_000_000") == repr("y" * 3_000_000)
+        assert show(worker, "1") == "1"
+    until(lambda: not query_thread._threads)
+
+
+def test_a_connections_thread_waits_for_a_synced_entry(host, tmp_path, on_the_loop, monkeypatch):
+    applier, is_held = core_of(host._dispatcher().hosting.node).manager, threading.Event()
+    apply = applier.apply
+
+    async def held(entries):
+        is_held.set()
+        await until_async(lambda: on_the_loop)
+        return await apply(entries)
+
+    with connect(SITE, tmp_path, local_queries=False) as worker, ThreadPoolExecutor() as pool:
+        host.execute(SITE.do, "self.users[0] = User('ann')")
+        until(lambda: show(worker, "0") and query_thread._threads)
+        on_the_loop.clear()
+        monkeypatch.setattr(applier, "apply", held)
+        pool.submit(host.execute, SITE.do, "self.users[1] = User('bob')")
+        is_held.wait()
+
+        assert (show(worker, "len(self.users)"), on_the_loop) == ("2", [1])
+
+
+def test_an_idle_connection_gives_its_thread_up_and_takes_commands(host, tmp_path, monkeypatch):
+    client = CommandClient(str(host._dispatcher().hosting.directory.command_socket), 30)
+    query = SITE.show.to_bytes(("len(self.users)",), {})
+    with closing(client):
+        for idle_s in 0.01, 60:
+            monkeypatch.setattr(query_thread, "_IDLE_S", idle_s)
+            until(lambda: not query_thread._threads)
+            empty = client.send(query, is_query=True)
+
+        # Earlier workers send both over one connection.
+        assert client.send(SITE.do.to_bytes(("self.users[1] = User('a')",), {})).succeeded
+        assert client.send(query, is_query=True).value != empty.value
+
+
+def test_a_host_that_stops_ends_its_threads(host, tmp_path, on_the_loop):
+    with connect(SITE, tmp_path, local_queries=False) as worker:
+        until(lambda: show(worker, "0") and query_thread._threads)
+
+        host.close()
+
+        until(lambda: not query_thread._threads, timeout_s=30)
+        assert show(worker, "1") == "1"
 
 
 def test_a_refused_query_raises_the_same_error_on_both_ways(host, tmp_path):

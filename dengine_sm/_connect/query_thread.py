@@ -1,0 +1,105 @@
+"""Answers the queries of one busy connection without the event loop.
+
+Handing a query from the loop to a thread and back takes three times as long as a simple query.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+
+from dengine_sm._base.forks import uninherited
+from dengine_sm._base.greenlets import is_patched
+
+NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
+"""Suppresses SIGPIPE, in case the program dies of it. Not every platform has this flag."""
+CHUNK_BYTES = 1 << 16
+_IDLE_S = 0.5
+_MOST_THREADS = 16
+"""Of the process; further connections stay with the event loop."""
+
+_threads: set[QueryThread] = set()
+
+
+class QueryThread:
+    """Borrows a connection from its transport, until that is idle or needs the event loop.
+
+    Args:
+        transport: between two requests.
+        answer: returns the answer to the received bytes, or None to leave them to the loop.
+        receive: gets such bytes, on the loop.
+    """
+
+    def __init__(
+        self,
+        transport: asyncio.Transport,
+        answer: Callable[[bytes], bytes | None],
+        receive: Callable[[bytes], None],
+    ) -> None:
+        self._transport, self._answer, self._receive = transport, answer, receive
+        self._loop, self._lock = asyncio.get_running_loop(), threading.Lock()
+        self._socket: socket.socket | None = None
+
+    def start(self) -> None:
+        """Take the connection, if a thread is to be had."""
+        transport = self._transport
+        is_busy = transport.is_closing() or transport.get_write_buffer_size()
+        if is_busy or len(_threads) >= _MOST_THREADS or is_patched():
+            return
+        try:
+            number = transport.get_extra_info("socket").fileno()
+            copy = uninherited(lambda: socket.fromfd(number, socket.AF_UNIX, socket.SOCK_STREAM))
+        except OSError:
+            return
+        copy.settimeout(_IDLE_S)  # leaves the descriptor non-blocking, as the loop needs it
+        self._socket = copy
+        _threads.add(self)
+        transport.pause_reading()
+        try:
+            threading.Thread(
+                target=copy_context().run,
+                args=(self._serve, copy),
+                name="dengine-sm-query",
+                daemon=True,
+            ).start()
+        except RuntimeError:  # the interpreter is exiting
+            self._close()
+            transport.resume_reading()
+
+    def hang_up(self) -> None:
+        """End the connection, which the thread's descriptor would keep open."""
+        with self._lock, suppress(OSError):
+            if self._socket is not None:
+                self._socket.shutdown(socket.SHUT_RDWR)
+
+    def _serve(self, connection: socket.socket) -> None:
+        received = unsent = b""
+        try:
+            with suppress(OSError):  # the loop meets any error but the timeout again
+                while not unsent and (received := connection.recv(CHUNK_BYTES)):
+                    if (answer := self._answer(received)) is None:
+                        break
+                    received, unsent = b"", answer
+                    unsent = answer[connection.send(answer, NO_SIGNAL) :]
+        finally:
+            self._close()
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._hand_back, received, unsent)
+
+    def _close(self) -> None:
+        _threads.discard(self)
+        with self._lock:
+            connection, self._socket = self._socket, None
+            if connection is not None:
+                connection.close()
+
+    def _hand_back(self, received: bytes, unsent: bytes) -> None:
+        if not self._transport.is_closing():
+            self._transport.resume_reading()
+            self._transport.write(unsent)
+            if received:
+                self._receive(received)
