@@ -4,6 +4,7 @@ Every process follows the same rules:
 
 - Newer code takes the node over, but only after its process has sent a command, or has needed its
   own code for a query. A script that only reads leaves a running service alone.
+- Code with another schema checks its deploy before it challenges the host; see `preparation.py`.
 - The host deploys its code when a process with that code has sent a command, or when no process
   has other code. A timer that is due is reason enough, unless the deploy loses something.
 - A process sets the retention at most once, so no reconnect or takeover brings an old one back.

@@ -69,9 +69,13 @@ class CodeFingerprint:
         if not self.has_commanded:
             return False
         if not (other.has_commanded or self.gives_way) and self.is_edit_of(other):
-            can_start = not other.is_deployed or self._schema() == other._schema()
+            can_start = not other.is_deployed or not self.has_other_schema(other)
             return can_start or self.is_newer_than(other)
         return self.is_newer_than(other)
+
+    def has_other_schema(self, other: CodeFingerprint) -> bool:
+        """Tell whether the two classes differ in what they store."""
+        return self._schema() != other._schema()
 
     def _extends(self, other: CodeFingerprint) -> bool:
         """Tell whether this is the same code with methods added or overridden."""

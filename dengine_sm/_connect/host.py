@@ -20,6 +20,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from functools import cached_property, partial
 from pathlib import Path
+from typing import Any, cast
 
 import attrs
 
@@ -44,7 +45,9 @@ from dengine_sm._connect.election import (
 )
 from dengine_sm._connect.feed import Feed, FeedServer
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
+from dengine_sm._connect.local_reads import LocalReader
 from dengine_sm._connect.membership import Membership
+from dengine_sm._connect.preparation import Preparation
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.target import Directory
 from dengine_sm._history.shared_log import unopened_log
@@ -52,7 +55,14 @@ from dengine_sm._loader.load import ON
 from dengine_sm._retention import covering
 from dengine_sm._urls import is_cache
 from dengine_sm.application import Rejected
-from dengine_sm.application._internal import Claim, Process, Standing, loaded_code
+from dengine_sm.application._internal import (
+    Claim,
+    HeadStart,
+    Limits,
+    Process,
+    Standing,
+    loaded_code,
+)
 from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
 from dengine_sm.contract import Survives
 from dengine_sm.errors import (
@@ -81,7 +91,7 @@ from dengine_sm.rpc._listener import Listener
 from dengine_sm.server import Access, NodeServer
 from dengine_sm.server._server import configured_server
 
-_RETRY_MS = 50
+_RETRY_MS, _TURN_MS = 50, 250
 _PAUSES_MS = {Action.COMPETE: 0, Action.DEFER: 500, Action.DEFER_LONGER: 1000}
 _AFTER_FAILURE_MS = _CHECK_SOCKETS_MS = 1000
 _AFTER_LASTING_MS = 10_000
@@ -143,6 +153,8 @@ class Hosting:
         self.has_looked = asyncio.Event()
         """This event is set once this process hosts, has failed to, or has found another host."""
         self.forwards_queries = False
+        self.reader: LocalReader | None = None
+        """Runs the local queries of this connection."""
         code = None if own.is_client else own.code
         names = [] if isinstance(machine, CustomMachine) else loaded_code.program_names(machine)
         self._process = Process(own.code.modules, names, is_declared=bool(directory.host))
@@ -165,6 +177,9 @@ class Hosting:
         self._gave_up_ms: int | None = None
         """When a start had a lasting failure, until a call asks for another one."""
         self._cache_faults = 0
+        self._preparation: Preparation | None = None
+        """From the first challenge that needs one, until the node starts or another code hosts."""
+        self._met: CodeFingerprint | None = None
         self._peers: set[asyncio.StreamWriter] = set()
         self._leave = asyncio.Event()
         self._is_closing = False
@@ -190,7 +205,18 @@ class Hosting:
                 if self._attempt is not None:
                     await self._attempt
             finally:
+                self._end_preparation()
                 self.membership.leave()
+
+    @property
+    def other_host(self) -> CodeFingerprint | None:
+        """The code of another process that hosts, also while this one prepares to take over."""
+        return self.own.host or (self._met if self._preparation else None)
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether this process starts the node or prepares that, which may take long."""
+        return self.own.is_starting or self._preparation is not None
 
     def step(self) -> float:
         """Do what is due: begin an attempt to stand by or to host, or check the host's sockets.
@@ -243,6 +269,7 @@ class Hosting:
         """Let calls raise the error of a start; return the pause before the next attempt."""
         if str(error) != str(self.own.failure):  # log each failure once, not each attempt
             logger.error("%s: cannot host the node: %s", self.directory.path, error)
+        self._end_preparation()
         self.report(Failed(error))
         if is_lasting := self._is_lasting(error):
             self._gave_up_ms = self.clock.boot_ms()
@@ -399,6 +426,7 @@ class Hosting:
                 while successor := await _receive(reader):
                     self.report(SuccessorAnnounced(successor))
         finally:
+            self._met = None
             self.report(Happened.HOST_LOST)
             self._peers.discard(writer)
             writer.close()
@@ -418,7 +446,9 @@ class Hosting:
         self._unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
         is_custom = isinstance(self.machine, CustomMachine)
         self._is_outdated = is_custom and host.version > self.machine.version
-        action = self.report(HostMet(host))
+        self._met, action = host, self.report(HostMet(host))
+        if action is not Action.CHALLENGE:
+            self._end_preparation()
         if action is Action.FOLLOW:
             self._offer_retention()
             if self.forwards_queries:  # a watch, or a query under way, moves to this host unasked
@@ -427,9 +457,54 @@ class Hosting:
         else:
             self.obstacle = "the host runs older code, and has not stepped down"
         if action is Action.CHALLENGE:
-            _send(writer, self.own.code)
+            if self._is_prepared(host):
+                _send(writer, self.own.code)
         elif action is Action.HOLD_CALLS and not host.has_commanded:
             self._schedule(_AFTER_FAILURE_MS)  # its first command may make its code the newer one
+
+    def _is_prepared(self, host: CodeFingerprint) -> bool:
+        """Tell whether to challenge now; otherwise this process meets the host again later."""
+        if self._preparation is None:
+            if isinstance(self.machine, CustomMachine) or not self.own.code.has_other_schema(host):
+                return True
+            self._preparation = Preparation(self.machine, self)
+        if (preparation := self._preparation).is_done:
+            return True
+        preparation.begin(self._limits, self._on_prepared)
+        if preparation.is_running:
+            self.has_plugin_open = ON in stored_by(self.directory.path)
+            self.obstacle = "this process checks its deploy, while the earlier code serves"
+        else:
+            self.obstacle = "another process checks a deploy, while the earlier code serves"
+            self._schedule(_TURN_MS)
+        return False
+
+    def _limits(self) -> Limits:
+        sample: Any = core_of(self._build()).source.sample()
+        return cast("Limits", sample.state.limits)
+
+    def _on_prepared(self) -> None:
+        self.has_plugin_open = False
+        if self._preparation and (refusal := self._preparation.refusal):
+            self._fail(refusal)
+        self._hang_up()
+
+    def _head_start(self) -> HeadStart | None:
+        return self._preparation.head_start() if self._preparation else None
+
+    def _awaits_preparation(self) -> bool:
+        """Tell whether a preparation is under way, here or in another process, and no host."""
+        if (preparation := self._preparation) is None or preparation.is_done:
+            return False
+        if not self.membership.has_other_schema():  # so no other host will come
+            preparation.stop_following()
+        return preparation.is_running or not preparation.take_turn()
+
+    def _end_preparation(self) -> None:
+        preparation, self._preparation = self._preparation, None
+        if preparation is not None:
+            self.has_plugin_open &= not preparation.is_running
+            preparation.end()
 
     # This process is the host
 
@@ -450,8 +525,11 @@ class Hosting:
                 "had the storage open. Close the connection before forking"
             )
             return False
+        if self._awaits_preparation():
+            return False
         async with AsyncExitStack() as stack:
             node = await self._start(stack)
+            self._end_preparation()
             if not self._leave.is_set():
                 self.node, self._own_sockets = node, self._sockets()
                 self._schedule(_CHECK_SOCKETS_MS)
@@ -501,6 +579,7 @@ class Hosting:
         core_of(node).history = self._retention
         core_of(node).keep_history = self.directory.store_history
         core_of(node).known_log = self._known_log
+        core_of(node).head_start = self._head_start
         core_of(node).is_visitor = self.directory.is_visitor
         feed = Feed(core_of(node)) if self._has_feed else None
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock

@@ -49,9 +49,13 @@ class HostLink:
 
     def close(self) -> None:
         """Disconnect; requests that wait for a hosting process fail."""
-        self._is_closed = True
+        self.give_up()
         self._client.close()
         self._watching.close()
+
+    def give_up(self) -> None:
+        """Make no further attempt at any request."""
+        self._is_closed = True
 
     def invalidate(self) -> None:
         """Note that the node may be ahead of `position`, as after this connection's command."""
@@ -130,7 +134,7 @@ class HostLink:
         while (left_s := began_s + self._timeout_s - time.monotonic()) > 0:
             if self._is_closed:
                 raise ClientError("the connection was closed", code="CLOSED")
-            if (host := hosting.node or hosting.own.host) is None:
+            if (host := hosting.node or hosting.other_host) is None:
                 if hosting.own.failure:
                     raise NotLocalError
                 reason, code = f": {hosting.obstacle}", "UNAVAILABLE"
@@ -140,7 +144,7 @@ class HostLink:
                         return _exchange(client, kind, number, left_s)
                     return _exchange(client, kind, number, left_s)
                 except NotLocalError:
-                    if host is hosting.own.host:
+                    if host is hosting.other_host:
                         raise
                 except ProposalOutcomeUnknown as exc:
                     if not isinstance(exc.__cause__, TimeoutError):

@@ -56,8 +56,8 @@ from dengine_sm.log._embedded import SyncedEnd, Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._internal import SharedRows, machine_of, open_shared_rows
+from dengine_sm.node._process_notes import ReplicaWarning
 from dengine_sm.node._reads import contained
-from dengine_sm.node._replica_warnings import ReplicaWarning
 
 if TYPE_CHECKING:
     from dengine_sm._connect.host import Hosting
@@ -344,6 +344,11 @@ class LocalReader:
             shared, self.shared, self._source = self.shared, None, None
             if shared is not None:
                 shared.close()
+
+    def stop_waiting(self) -> None:
+        """Make the queries fail that need the hosting process; this does not block."""
+        if self._link is not None:
+            self._link.give_up()
 
     def close(self) -> None:
         """Release the state, and end the watches."""

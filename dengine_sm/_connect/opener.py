@@ -146,7 +146,7 @@ class Opener:
             own = Candidate(self._code, self._may_host, directory.host is False)
             hosting = Hosting(self._machine, directory, own)
             if self._local_queries is not False and not isinstance(self._machine, CustomMachine):
-                local = LocalReader(
+                local = hosting.reader = LocalReader(
                     self._machine,
                     directory,
                     hosting,

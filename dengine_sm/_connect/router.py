@@ -99,7 +99,7 @@ class Router:
             try:
                 return await self._retry(ask)
             except ClientError:
-                if self._is_closing or not (self.hosting and self.hosting.own.is_starting):
+                if self._is_closing or not (self.hosting and self.hosting.is_starting):
                     raise
 
     async def probe(self, ask: Callable[[], Awaitable[T]], timeout_s: float) -> T:

@@ -88,6 +88,10 @@ class Doubt(Enum):
         "code: {}. Run the script from the deployed code; to deploy other code, leave out "
         "host=False, or connect with host=True"
     )
+    UNENFORCED_INDEX = (
+        "a command writes values of the unique index {!r}, whose deploy has to wait or has failed, "
+        "so nothing refuses a duplicate. Deploy the index alone, before the code that relies on it"
+    )
 
     def text(self, *details: str, function: Any = None) -> str:
         """Return the message, given the names for it and the command or query."""

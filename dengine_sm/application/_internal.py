@@ -8,7 +8,10 @@ from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.table import items_among
 from dengine_sm.application._deploy import loaded_code
+from dengine_sm.application._deploy.dry_run import rounds
+from dengine_sm.application._deploy.head_start import HeadStart
 from dengine_sm.application._deploy.plan import Plan, plan_of
+from dengine_sm.application._deploy.progress import SHOW_S, CheckProgress
 from dengine_sm.application._deploy.role import Claim
 from dengine_sm.application._deploy.service import Process, Service, Standing
 from dengine_sm.application._doubts import StrictError

@@ -236,6 +236,8 @@ def status(ask: Ask, as_json: bool) -> None:
     machine = found["machine"] or {}
     if "building" in machine and not as_json:
         machine["building"] = [f"index {name}" for name in machine["building"]]
+    if "deploy_progress" in machine and not as_json:
+        machine["deploy_progress"] = [*map(_progress_line, machine["deploy_progress"])]
     for kind in () if as_json else machine.keys() & {"tasks", "timers"}:
         machine[kind] = _job_lines(machine[kind])
     _print(found, as_json)
@@ -252,6 +254,11 @@ def _status(ask: Ask) -> dict[str, Any]:
     if ask.has_read_copy:
         return _visit.of_copy(found, ask.target.data())
     return _visit.without_visitor(found)
+
+
+def _progress_line(check: dict[str, Any]) -> str:
+    by = f"node {check['node']}" if "node" in check else f"process {check['process']}"
+    return f"{check['field']}: {by} has checked {check['checked']} of {check['rows']} rows"
 
 
 def _job_lines(jobs: dict[str, Any]) -> list[str]:

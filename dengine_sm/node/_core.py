@@ -79,9 +79,11 @@ from dengine_sm.node._auto_restore import (
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._excerpts import Excerpts
+from dengine_sm.node._head_start import HeadStart
 from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._outage import CutOffError, OutageGuard
+from dengine_sm.node._process_notes import CheckNote
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
 from dengine_sm.node._shipped import Shipped
@@ -133,6 +135,8 @@ class NodeCore:
         """A digest of the schema of a `Machine`; set before the start."""
         self.known_log = ""
         """The identity of the shared log that this process has used; may be set before a start."""
+        self.head_start: Callable[[], HeadStart | None] = lambda: None
+        """Is asked once the directory is locked; may be replaced before the start."""
         self.on_applied: Callable[[EntryBlock], None] | None = None
         """Is called with the entries of each applied chunk; set before the start."""
         self.config = config
@@ -233,7 +237,7 @@ class NodeCore:
         check_log(type(self.log).__name__, self.log, is_open=True)
         await in_thread(self._store.open)
         await in_thread(self.snapshotter.open)
-        await self.manager.open()
+        await self.manager.open(self.head_start())
         if self.shared is None:
             self.cluster_id = await in_thread(self.directory.cluster_id)
         elif (identified := offered(self.shared, SupportsClusterId)) is not None:
@@ -356,8 +360,9 @@ class NodeCore:
             wait_applied=self._wait_for_others,
             repair=self.applier.repair,
             processes=self._processes,
-            members=self._members,
+            members=self.members,
             reaches_log=self._reaches_log,
+            show_check=CheckNote(self.directory.path).show,
             runs_tasks=self.config.node.run_tasks,
             is_visitor=self.is_visitor,
         )
@@ -383,7 +388,7 @@ class NodeCore:
             self._runner = evaluator.open_tasks(self.committer.enqueue)
             self._spawn(self._runner.run())
 
-    async def _members(self) -> set[str]:
+    async def members(self) -> set[str]:
         """Return the names of the nodes that follow the log; none if that is not known."""
         log = offered(self.shared, SupportsLogStore)
         if log is not None and log.has_log_store and not self.outage:

@@ -52,6 +52,7 @@ from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._failed_command import report_failed_command
 from dengine_sm.node._formats import EarlierDirectory
+from dengine_sm.node._head_start import HeadStart, continue_check, has_usable_rows
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._versions import Versions
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, sessions_in
@@ -202,7 +203,7 @@ class MachineManager:
             check_formats(self._source, path, checks_kind=not asks_log)
         return is_old and is_embedded
 
-    async def open(self) -> None:
+    async def open(self, head_start: HeadStart | None = None) -> None:
         """Open the stored state, or begin to rebuild it.
 
         Raises:
@@ -252,6 +253,8 @@ class MachineManager:
                 if needed + 1 >= self._log.first_index:
                     # Such as that of a refused start.
                     await in_thread(directory.discard_others, source.discard)
+                    if head_start is not None:
+                        await continue_check(head_start, machine, self._log)
                     return
                 reason = f"it ends at {applied}, and the log starts after that"
                 if needed < applied.index:
@@ -262,7 +265,25 @@ class MachineManager:
             reason, level = "the directory was restored", logging.INFO
         elif source.survives is Survives.NOTHING or directory.is_new:  # no fault has caused it
             level = logging.INFO if until or self._log.is_shared else logging.DEBUG
-        await self.rebuild(reason or "it is not there", until, level)
+        if head_start is None or not await self._begin_with(head_start, until):
+            await self.rebuild(reason or "it is not there", until, level)
+        if head_start is not None:
+            await continue_check(head_start, self._target(), self._log)
+
+    async def _begin_with(self, head_start: HeadStart, until: int) -> bool:
+        """Begin a state in memory with the rows that this process has, in place of a snapshot."""
+        source = self._source
+        if source.survives is not Survives.NOTHING or not has_usable_rows(head_start, self._log):
+            return False
+        path = await in_thread(self._directory.new_state, source.discard)
+        await in_thread(source.claim, path)
+        await in_thread((machine := source.for_node(path)).start)
+        if not head_start.fill(machine):
+            await in_thread(machine.stop)
+            return False
+        self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), path, until)
+        await self._check_applied(machine.last_applied())
+        return True
 
     async def _why_not_readable(self) -> str | None:
         """Return why a state of an unlisted version is rebuilt; warn if it has to be used."""

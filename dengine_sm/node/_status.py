@@ -17,7 +17,7 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsDivergence, SupportsSyncTimes
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
-from dengine_sm.node._replica_warnings import replica_warnings
+from dengine_sm.node._process_notes import check_notes, replica_warnings
 
 
 class _Counted:
@@ -143,8 +143,15 @@ class StatusMethods:
             )
         except DEngineError as exc:
             return {"error": str(exc)}
-        warnings = replica_warnings(self._core.directory.path)
-        return {**described, "replica_warnings": warnings} if warnings else described
+        described, path = {**described}, self._core.directory.path
+        if checks := described.pop("deploy_progress", []):
+            live = await self._core.members()
+            checks = [one for one in checks if one["node"] in live]
+        notes = {
+            "deploy_progress": checks + check_notes(path),
+            "replica_warnings": replica_warnings(path),
+        }
+        return described | {name: found for name, found in notes.items() if found}
 
     async def wait_ready(self) -> None:
         """Return when a command that is proposed now can be committed and applied.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from pathlib import Path
@@ -13,14 +12,11 @@ from weakref import ref
 from sortedcontainers import SortedList
 
 from dengine_sm._base.gc_freeze import untracked
+from dengine_sm._base.sorting import RUN, sorted_parts
 from dengine_sm.storage._rows import DATA
 from dengine_sm.storage.engine import Engine
 
 _PAGE = 1024
-_RUN = 8192
-"""Keys sorted in one go: `sorted` holds the interpreter lock, this many for about 2 ms."""
-_SAMPLED = 32
-"""Keys of each run from which the bounds of the merged parts are chosen."""
 _REORDER_SHARE = 4
 """To sort in one key takes as long as to sort about this many from scratch."""
 _STEP = 2048
@@ -122,6 +118,13 @@ class MemoryEngine(Engine):
         """Forget everything."""
         self.open()
 
+    def take_rows(self, other: MemoryEngine) -> None:
+        """Take over the rows of another engine, in constant time; neither may be in use."""
+        self._rows, self._value_bytes = other._rows, other._value_bytes
+        self._bookkeeping, self._order = other._bookkeeping, other._order
+        self._unordered, self.get = other._unordered, other.get  # type: ignore[method-assign]
+        other.open()
+
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key."""
         return self._rows.get(key)
@@ -162,7 +165,7 @@ class MemoryEngine(Engine):
                 elif key not in live:
                     self._bookkeeping.add(key)
             # `map` is faster, and holds the interpreter lock until it ends.
-            old = map(live.get, rows) if len(rows) < _RUN else (live.get(key) for key in rows)
+            old = map(live.get, rows) if len(rows) < RUN else (live.get(key) for key in rows)
             self._value_bytes -= sum(map(len, filter(None, old)))
             self._value_bytes += sum(map(len, filter(None, rows.values())))
             if self._unordered is not None:
@@ -238,7 +241,7 @@ class MemoryEngine(Engine):
     def _update_order(self) -> SortedList[bytes]:
         """Return in order all keys written before this call; the caller holds `_ordering`."""
         order = self._order
-        if order is None or len(self._unordered or ()) > max(_RUN, len(order) // _REORDER_SHARE):
+        if order is None or len(self._unordered or ()) > max(RUN, len(order) // _REORDER_SHARE):
             return self._build_order()
         with self._lock:
             changed, self._unordered = self._unordered or (), set()
@@ -255,26 +258,8 @@ class MemoryEngine(Engine):
         with self._lock:
             self._unordered = set()
             keys = list(self._rows)
-        self._order = order = SortedList(chain.from_iterable(_sorted_parts(keys)))
+        self._order = order = SortedList(chain.from_iterable(sorted_parts(keys)))
         return order
-
-
-def _sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
-    """Yield keys in order, in parts of about `_RUN`, so that other threads run in between.
-
-    This is a sample sort: each part takes the same key range from all sorted runs.
-    """
-    rest, step = iter(keys), _RUN // _SAMPLED
-    runs = [*iter(lambda: sorted(islice(rest, _RUN)), [])]
-    # The offsets differ, or the samples of random keys would cluster at the same quantiles.
-    samples = sorted(key for at, run in enumerate(runs) for key in run[at * 97 % step :: step])
-    for bound in [*samples[_SAMPLED::_SAMPLED], None]:
-        part: list[bytes] = []
-        for run in runs:
-            end = len(run) if bound is None else bisect_left(run, bound)
-            part += run[:end]
-            del run[:end]
-        yield sorted(part)
 
 
 def estimated_bytes(values: list[bytes]) -> int:

@@ -62,6 +62,8 @@ class Overlay(Patched):
         """The first error of the storage. User code may have caught it: discard the changes."""
         self.has_missed_index = False
         """A read has needed an index that these rows lack; user code may have caught that, too."""
+        self.unenforced_index = ""
+        """A unique index that the code declares and these rows do not have, if it got a value."""
         self._undo: list[dict[bytes, bytes | None]] = [{}]
         """For each savepoint, what `changes` had for the keys that were changed since."""
         self.released: Iterable[bytes] = ()

@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple
 from uuid import UUID
 
 import pytest
+from application.test_index_builds import contents
 from support.applications import application_of, builder, node_of, program, rows_of
 from support.polling import until_result
 from support.site import run, site, version_2
@@ -431,7 +432,8 @@ async def test_a_rehearsal_checks_only_the_rows_that_have_changed_since(tmp_path
         changes = rehearsal.changes(state.rows, Target(2))
 
         assert seen == [*range(50), 7]
-        assert changes == type(rehearsal)(new, state.limits).changes(state.rows, Target(2))
+        fresh = type(rehearsal)(new, state.limits).changes(state.rows, Target(2))
+        assert contents(changes) == contents(fresh)
 
 
 @pytest.mark.parametrize("count", [0, 1, 30, 3000])

@@ -20,7 +20,7 @@ from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import Machine, PermanentError, Secret, after_commit, command, connect, query, task
-from dengine_sm.node._replica_warnings import ReplicaWarning
+from dengine_sm.node._process_notes import ReplicaWarning
 
 MARKUP = "<img src=x onerror=alert(1)>"
 PIN = "pin-4711"

@@ -4,14 +4,17 @@ import random
 
 import pytest
 
+from dengine_sm._base import sorting
 from dengine_sm.kv import MemoryEngine
 from dengine_sm.storage import _memory
 
 
 @pytest.fixture
 def engine(tmp_path, monkeypatch):
-    for name, value in {"_RUN": 16, "_SAMPLED": 4, "_PAGE": 8, "_STEP": 5}.items():
+    for name, value in {"RUN": 16, "_PAGE": 8, "_STEP": 5}.items():
         monkeypatch.setattr(_memory, name, value)
+    monkeypatch.setattr(sorting, "RUN", 16)
+    monkeypatch.setattr(sorting, "_SAMPLED", 4)
     return MemoryEngine(tmp_path)
 
 
@@ -56,7 +59,7 @@ def test_keys_are_sorted_in_short_parts(order):
     if order == "random":
         random.Random(0).shuffle(given)
 
-    parts = [*_memory._sorted_parts(given)]
+    parts = [*sorting.sorted_parts(given)]
 
     assert keys == [one for part in parts for one in part]
-    assert max(map(len, parts)) < 2 * _memory._RUN
+    assert max(map(len, parts)) < 2 * sorting.RUN

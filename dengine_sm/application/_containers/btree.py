@@ -18,6 +18,7 @@ from typing import TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers.layout import encode_strings
+from dengine_sm.application._containers.spans import END
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay
 
@@ -196,6 +197,16 @@ class Tree:
             entries, children = [*entries], [*children]
             del children[at], entries[max(at - 1, 0) : max(at, 1)]
         self._store(number, (entries, children))
+
+    def erase(self, entry: bytes) -> None:
+        """Remove an entry, and any bound that stems from it."""
+        self.remove(entry)
+        for number, bounds, _, at in self._descend(entry)[0]:
+            if at and entry.startswith(bound := bounds[at - 1]):
+                least = next(chain.from_iterable(self._leaves(number, bound, END, 1)), b"")
+                if not least.startswith(bound):
+                    self.renew_bounds(number)
+                    return
 
     def renew_bounds(self, number: int = _ROOT) -> bytes:
         """Replace the bounds that stem from removed entries; return the least entry."""

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
+from dengine_sm.application._containers.layout import Column
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.enums import SortValues
 from dengine_sm.application._types.shapes import NONE, RecordShape, Shape, UnionShape
@@ -25,7 +26,15 @@ from dengine_sm.application._types.sort_keys import (
     sort_key,
 )
 from dengine_sm.application._types.stored_sort_keys import SEVERAL, Tuples, key_of, sortable_at
-from dengine_sm.application._types.values import Document, OneOf, Structure, Type
+from dengine_sm.application._types.values import (
+    Document,
+    NewerDataError,
+    NotInForceError,
+    OneOf,
+    Structure,
+    Type,
+)
+from dengine_sm.storage._overlay import Overlay
 
 Fields: TypeAlias = str | tuple[str, ...] | list[str]
 Keys: TypeAlias = dict[bytes, bool]
@@ -224,6 +233,30 @@ class Order:
     def _member(self, at: int, given: Any) -> Any:
         cls = self.enums[at] if at < len(self.enums) else None
         return given if cls is None else next((one for one in cls if one == given), given)
+
+
+@attrs.frozen
+class Unenforced:
+    """The unique indexes that the class declares for a table, and that are not deployed yet."""
+
+    orders: tuple[Order, ...]
+    is_strict: bool
+
+    def note(self, rows: Overlay, column: Column, old: bytes | None, new: bytes) -> None:
+        """Tell the evaluator if a row gets a new value in one; a strict machine refuses that."""
+        for order in () if rows.is_replaying else self.orders:
+            if old and _values_in(order, column, old) == _values_in(order, column, new):
+                continue
+            rows.unenforced_index = order.label
+            if self.is_strict:
+                raise NotInForceError(f"a value of the unique index {order.label!r}")
+
+
+def _values_in(order: Order, column: Column, packed: bytes) -> Keys:
+    try:
+        return order.keys_of(column.unpack(packed))
+    except (NewerDataError, TypeError, ValueError):  # then any change of the row counts
+        return {packed: True}
 
 
 def _can_hold(types: Sequence[Type], key: Parsed) -> bool:

@@ -31,7 +31,7 @@ from dengine_sm.application._containers.containers import (
     leave_to_collect,
 )
 from dengine_sm.application._containers.identity_map import IdentityMap, Tracked, atomically
-from dengine_sm.application._containers.indexes import Declared, Fields, Keys, Order
+from dengine_sm.application._containers.indexes import Declared, Fields, Keys, Order, Unenforced
 from dengine_sm.application._containers.labels import WRONG_VALUE
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.selection import Index, Selection
@@ -96,7 +96,7 @@ class Table(MappingContainer[K, V]):
     without those that were deleted since.
     """
 
-    __slots__ = ("_identity_map", "_in_force", "_keys", "_orders")
+    __slots__ = ("_identity_map", "_in_force", "_keys", "_orders", "_unenforced")
 
     def __init__(
         self,
@@ -108,11 +108,12 @@ class Table(MappingContainer[K, V]):
         orders: Mapping[str, Order] = _BY_KEY,
         in_force: Mapping[str, Order] = {},
         loans: IdentityMap | None = None,  # a released name
+        unenforced: Unenforced | None = None,
     ) -> None:
         """Bind it to rows; a machine does this for its fields."""
         super().__init__(rows, key, values, pending)
         self._keys, self._orders, self._in_force = keys, orders, in_force
-        self._identity_map = loans
+        self._identity_map, self._unenforced = loans, unenforced
         if loans is not None:
             loans.orders[key] = orders
 
@@ -375,6 +376,8 @@ class Table(MappingContainer[K, V]):
         stored_key, packed = decode_prefix(old) if old else (None, None)
         item = item and [stored_key or item[0], self._values.replacing(item[1], packed)]
         changes[key] = None if item is None else layout.encode_strings(item)
+        if item and self._unenforced is not None:
+            self._unenforced.note(rows, self._values, packed, item[1])
         # As it is stored, since that is what a later change removes from the indexes.
         before = self._index_keys(packed, in_force) if packed and in_force else {}
         after = self._index_keys(item[1], in_force, value) if item and in_force else {}
@@ -513,13 +516,13 @@ class Table(MappingContainer[K, V]):
             )
             self._discard(trees, _header(len(items), {"": prefix}, []))
 
-    def _install(self, indexes: Mapping[str, Sequence[bytes]]) -> None:
-        """Complete the indexes that are being built, given the sorted entries of each."""
+    def _install(self, indexes: Mapping[str, Changes]) -> None:
+        """Complete the indexes that are being built, given the pages of each without a prefix."""
         length, trees, _ = self._read_header()
         changes, begun = Changes(), {name: trees[name] for name in indexes if name in trees}
-        for name, entries in indexes.items():
-            trees[name] = self._new_prefix(changes)
-            self._tree(trees[name], changes).load(entries)
+        for name, pages in indexes.items():
+            trees[name] = prefix = self._new_prefix(changes)
+            changes |= {prefix + key: row for key, row in pages.items() if row}
         self._rows.update(changes)
         self._discard(begun, _header(length, trees, []))
 

@@ -18,20 +18,22 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Literal, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
 
 import attrs
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.ticks import until_tick
 from dengine_sm.application._containers.layout import NEXT_DUE, SCHEMA, SERVICE
+from dengine_sm.application._deploy import progress
+from dengine_sm.application._deploy.dry_run import rounds
 from dengine_sm.application._deploy.peers import POLL_S, Peers
+from dengine_sm.application._deploy.progress import SHOW_S, CheckProgress
 from dengine_sm.application._deploy.role import Claim, LocalProcesses, Role
 from dengine_sm.application._deploy.service import Standing
-from dengine_sm.application._doubts import Definition, doubt
+from dengine_sm.application._doubts import Definition, Doubt, doubt
 from dengine_sm.application._model import migration, periodic, schema_agreement
 from dengine_sm.application._model.migration import Declarations, Outline, Target
 from dengine_sm.application._model.schema_agreement import ANNOUNCE_MS, Offer
@@ -47,8 +49,7 @@ from dengine_sm.storage._rows import Rows
 
 _CHECKING_S, _LOOK_S = 0.1, 0.5
 _SHORT_CHECK_S = 1.0
-_CHECKED = ("version", "build")
-_AT_START = (*_CHECKED, "drop")
+_AT_START = ("version", "build", "drop")
 _NEW_SCHEDULES = (
     "no other code is running, so this process deploys its new schedules: %s. A service avoids "
     "this warning with host=True; a script that must not deploy needs host=False or readonly=True"
@@ -97,6 +98,12 @@ class _SupportsTaskSwitch(Protocol):
     runs_tasks: bool
 
 
+class _SupportsProgress(Protocol):
+    """An `EvaluationContext` that shows the progress of a check in the status of its directory."""
+
+    show_check: Callable[[dict[str, Any] | None], None]
+
+
 class Deployer:
     """The deploy of one run of a node.
 
@@ -119,6 +126,10 @@ class Deployer:
         """A row of the schema that this program would not change."""
         self._outlines: dict[tuple[bytes | None, Target], Outline] = {}
         self._checking: tuple[Target, asyncio.Task[None]] | None = None
+        self._progress: CheckProgress | None = None
+        """Of the check that is under way."""
+        self._show_s, self._is_shown = math.inf, False
+        self._notes = offered(context, _SupportsProgress)
         self._has_failed = self._has_warned = False
         self._schedules = periodic.declared_by(self._state().newest)
         commands = frozenset(signature_ids(self._state().newest))
@@ -152,7 +163,7 @@ class Deployer:
         state = self._state()
         # Before the offer, and on every node: a rolling deploy that cannot end does not begin.
         if state.schema_row is not None:
-            await self._check(self._target(state.newest.version))
+            await self._check_now(self._target(state.newest.version))
         await self._announce()
         target = self._allowed()
         if target is None:
@@ -217,6 +228,7 @@ class Deployer:
         offer = attrs.evolve(self._offer_for(claim), indexes=indexes)
         schema_agreement.announce(rows, offer, node, evaluation.elapsed_ms)
         schema_agreement.withdraw(rows, self.peers.gone)
+        self._record_progress(evaluation)
         if claim.service != self.role.recorded(row):
             rows.update({SERVICE: claim.service.pack()})
         if claim.standing is Standing.SERVICE and not self.is_service:
@@ -239,7 +251,7 @@ class Deployer:
 
     def idle_s(self) -> float:
         """Return the time after which `before` has work."""
-        due_s = min(self._announce_s, self._look_s, self._role_s)
+        due_s = min(self._announce_s, self._look_s, self._role_s, self._show_s)
         idle_s = _CHECKING_S if self._checking else due_s - time.monotonic()
         return min(idle_s, POLL_S) if self.peers.other_code else idle_s
 
@@ -253,6 +265,8 @@ class Deployer:
         """Abandon a check."""
         self.peers.close()
         self._abandon_check()
+        if self._notes is not None:
+            self._notes.show_check(None)
 
     def _abandon_check(self) -> None:
         checking, self._checking = self._checking, None
@@ -267,6 +281,8 @@ class Deployer:
         self._has_had_jobs = self._has_had_jobs or has_calls or self._has_jobs()
         if (self._context.node and self._must_offer()) or self._has_new_role(has_calls):
             await self._renew_offer()
+        if time.monotonic() >= self._show_s:
+            await self._show_progress()
         if not self.is_service:
             return
         if self._checking is not None:
@@ -383,12 +399,26 @@ class Deployer:
         if target and self._is_due_without_command(target):
             await self._begin_check(target)
 
-    async def meet_need(self) -> bool:
+    async def meet_need(self, unenforced_index: str) -> bool:
         """Deploy the edits of the version in effect, because a command or a timer needs them.
+
+        Args:
+            unenforced_index: a new unique index that has got a value, if any.
 
         Returns:
             Whether it is worth evaluating again.
         """
+        if unenforced_index and (checking := self._checking) is not None:
+            self._checking = None
+            await self._attempt(*checking)
+            return True
+        if await self._deploy_edits():
+            return True
+        if unenforced_index and self.is_service and not (cls := self._state().newest).__is_strict__:
+            doubt(Doubt.UNENFORCED_INDEX, unenforced_index, code=Definition(False, cls))
+        return False
+
+    async def _deploy_edits(self) -> bool:
         if self._checking is not None or not (self.is_service and self._due()):
             return False
         if self._outline(target := self._target(self._state().version)).is_empty:
@@ -453,17 +483,66 @@ class Deployer:
 
     # Doing it
 
-    async def _check(self, target: Target) -> None:
-        if self._does(target, _CHECKED):
-            state, progress = self._state(), ProgressLog(logger)
-            report = partial(progress.info, "checking %s for the deploy: %d of %d rows")
-            with state.rehearsing() as rehearse:
-                await in_daemon(lambda: rehearse(target, report), "dengine-sm-deploy")
+    def _has_check(self, target: Target) -> bool:
+        return self._outline(target).checks_rows or self._has_unready()
 
-    async def _attempt(self, target: Target, checking: Awaitable[None] | None = None) -> bool:
+    async def _check(self, target: Target) -> None:
+        """Check the rows in a thread, until the switch has few changed ones left to check."""
+        if not self._has_check(target):
+            return
+        self._progress = report = CheckProgress()
+        self._show_s = time.monotonic() + SHOW_S
+        try:
+            for _ in rounds():
+                with self._state().rehearsing() as rehearse:
+                    await in_daemon(partial(rehearse, target, report), "dengine-sm-deploy")
+        finally:
+            self._progress = None
+
+    async def _check_now(self, target: Target) -> None:
+        """Check the rows while the node's commands wait."""
+        if self._has_check(target):
+            await self._wait_for(asyncio.create_task(self._check(target)))
+
+    async def _wait_for(self, checking: asyncio.Task[None]) -> None:
+        try:
+            while not (await asyncio.wait([checking], timeout=SHOW_S))[0]:
+                await self._show_progress()
+        finally:
+            checking.cancel()
+        await self._show_progress()
+        checking.result()
+
+    async def _show_progress(self) -> None:
+        """Show the progress of the check, or remove it; no other commit may be under way."""
+        latest = self._progress.latest if self._progress else None
+        self._show_s = time.monotonic() + SHOW_S if self._progress else math.inf
+        if not (latest or self._is_shown):
+            return
+        self._is_shown = bool(latest)
+        is_recorded = self._may_record_progress()
+        if self._notes is not None:
+            self._notes.show_check(None if is_recorded else latest)
+        if is_recorded:
+            with suppress(DEngineError):  # the deploy does not depend on it
+                await self._commit(self._record_progress)
+
+    def _may_record_progress(self) -> bool:
+        """Tell whether the node is in a cluster, and may write to its log without a command."""
+        state = self._state()
+        if not (self._context.node and state.progress.base):
+            return False
+        return self._claim(state.watched[SERVICE], {}, is_new=False).standing is not Standing.READER
+
+    def _record_progress(self, evaluation: Evaluation) -> None:
+        latest = self._progress.latest if self._progress else None
+        node = self._context.node
+        progress.record(evaluation.rows, node, latest if node else None, evaluation.elapsed_ms)
+
+    async def _attempt(self, target: Target, checking: asyncio.Task[None] | None = None) -> bool:
         """Deploy while the node serves; it goes on with the schema in effect if that fails."""
         try:
-            await (checking or self._check(target))
+            await (self._wait_for(checking) if checking else self._check_now(target))
             await self._switch(target)
         except (SchemaError, ConversionFailed) as exc:
             logger.error("the deploy does not take force: %s", exc)

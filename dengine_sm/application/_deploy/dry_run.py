@@ -9,7 +9,9 @@ Others may write during the scan. Their effects are noted, and only those rows a
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
@@ -17,8 +19,15 @@ from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.containers import Changes
-from dengine_sm.application._containers.layout import EARLIER_COMMANDS, NODES, SCHEMA, shortened
-from dengine_sm.application._containers.table import Table, sort_key_in
+from dengine_sm.application._containers.layout import (
+    CHECKS,
+    EARLIER_COMMANDS,
+    NODES,
+    SCHEMA,
+    shortened,
+)
+from dengine_sm.application._containers.table import Table
+from dengine_sm.application._deploy.index_build import IndexBuild
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
@@ -34,14 +43,28 @@ from dengine_sm.storage._rows import STATE, Rows
 Report: TypeAlias = Callable[[str, int, int], None]
 """Is told the name of a field, how many of its rows are checked, and how many it has."""
 
-_UNREAD = frozenset([STATE, NODES, EARLIER_COMMANDS])
+_UNREAD = frozenset([STATE, NODES, CHECKS, EARLIER_COMMANDS])
 """No deploy depends on these rows."""
 _CONVERTED_BYTES = 256 << 20
 """So much of an indexed table is stored as it was converted for its index; the rest, later."""
 _LONGEST_BACKLOG = 1_000_000
 _REPORTED_ROWS = 1000
 _MOST_PROBLEMS = 1000
-_UNIQUE, _SHARED = b"u", b"s"
+_SHORT_ROUND_S = 0.2
+
+
+def rounds() -> Iterator[None]:
+    """Yield for each check of the rows that have changed during the one before.
+
+    It ends once a round is short, or hardly shorter than the last: others write as fast then.
+    """
+    last_s = math.inf
+    while True:
+        began_s = time.monotonic()
+        yield
+        if not _SHORT_ROUND_S < (took_s := time.monotonic() - began_s) < 0.8 * last_s:
+            return
+        last_s = took_s
 
 
 class Rehearsal:
@@ -66,6 +89,13 @@ class Rehearsal:
             self.lock.release()
         self._written.append((after, index, noted := [*keys]))
         self._backlog += len(noted)
+
+    @property
+    def known_index(self) -> int | None:
+        """The index of the last entry that it has checked or was told of; None before a check."""
+        if self._index < 0:
+            return None
+        return max(self._index, self._written[-1][1]) if self._written else self._index
 
     def changes(self, rows: Rows, target: Target, report: Report = lambda *_: None) -> Changes:
         """Return the rows that deploy the program; the caller must not change them.
@@ -96,7 +126,7 @@ class Rehearsal:
         reached, self._index, self._backlog = self._index, index, 0
         while self._written and self._written[0][1] <= index:
             after, last, noted = self._written.popleft()
-            if after == reached:
+            if after <= reached < last:
                 reached = last
                 keys.update(noted)
         return keys if reached == index else None
@@ -120,8 +150,8 @@ class Rehearsal:
         for name, field in binding.cls.fields.items():
             if field.stored_as in unready or (field.has_keys and name in converted):
                 indexes = unready.get(field.stored_as, [])
-                scan = scans[name] = _Scan(name, binding.container(name, rows), indexes)
-                scan.resorted = outline.resorted.get(name, set())
+                resorted = outline.resorted.get(name, set())
+                scan = scans[name] = _Scan(name, binding.container(name, rows), indexes, resorted)
                 scan.basis += [before.get(SCHEMA), rows.get(SCHEMA)]
                 old = earlier.get(name)
                 if old and old.basis == scan.basis and name not in outline.rekeyed:
@@ -129,15 +159,14 @@ class Rehearsal:
                 else:
                     scan.check_all(report)
         self._scans = scans
-        indexes_of = {name: scan.sorted_entries() for name, scan in scans.items()}
-        _refuse_misfits(scans, indexes_of)
+        _refuse_misfits(scans)
         for name, scan in scans.items():
-            scan.install(indexes_of[name], binding.cls.fields[name].stored_as)
+            scan.install(binding.cls.fields[name].stored_as)
 
 
-def _refuse_misfits(scans: dict[str, _Scan], indexes: dict[str, dict[str, list[bytes]]]) -> None:
+def _refuse_misfits(scans: dict[str, _Scan]) -> None:
     unconverted = [text for scan in scans.values() for text in scan.unconverted.values()]
-    misfits = chain(unconverted, *(scan.misfits(indexes[name]) for name, scan in scans.items()))
+    misfits = chain(unconverted, *(scan.misfits() for scan in scans.values()))
     problems = [*islice(misfits, _MOST_PROBLEMS)]
     if more := sum(1 for _ in misfits):
         problems.append(f"and {more} more")
@@ -152,9 +181,16 @@ def _refuse_misfits(scans: dict[str, _Scan], indexes: dict[str, dict[str, list[b
 
 
 class _Scan:
-    """What the rows of one dict or table give in the new schema, by the key of each row."""
+    """What the rows of one dict or table give in the new schema, by the key of each row.
 
-    def __init__(self, name: str, held: Any, indexes: list[str]) -> None:
+    Args:
+        name: of the field.
+        held: its container.
+        indexes: to build.
+        resorted: the unique ones that may keep their duplicates.
+    """
+
+    def __init__(self, name: str, held: Any, indexes: list[str], resorted: set[str]) -> None:
         self._name, self._held, self._rows = name, held, held._rows
         self._prefix: bytes = held._item_prefix()
         self.basis: list[Any] = [
@@ -162,12 +198,12 @@ class _Scan:
             [(one, held._in_force[one].is_unique) for one in indexes],
         ]
         """Equal for scans that give the same for the same rows."""
-        self.resorted: set[str] = set()
-        """The unique indexes that may keep their duplicates."""
         self.unconverted: dict[bytes, str] = {}
         self._unindexed: dict[bytes, str] = {}
-        self._entries: dict[str, dict[bytes, tuple[bytes, ...]]] = {index: {} for index in indexes}
-        """Each is followed by `_UNIQUE` or `_SHARED`."""
+        self._builds = {
+            one: IndexBuild(is_unique=held._in_force[one].is_unique and one not in resorted)
+            for one in indexes
+        }
         self._converted: dict[bytes, bytes] = {}
         self._room = _CONVERTED_BYTES
 
@@ -180,16 +216,19 @@ class _Scan:
                 report(self._name, count, total)
         if count != total:
             raise CorruptionError(f"{self._name} should have {total} rows, a scan finds {count}")
+        for build in self._builds.values():
+            build.load()
 
     def continue_from(self, old: _Scan, written: set[bytes]) -> None:
         self.unconverted, self._unindexed = old.unconverted, old._unindexed
-        self._entries, self._converted, self._room = old._entries, old._converted, old._room
+        self._builds, self._converted, self._room = old._builds, old._converted, old._room
         results: list[dict[bytes, Any]] = [self.unconverted, self._unindexed, self._converted]
-        results += self._entries.values()
         for key in sorted(written):
             if self._prefix and key.startswith(self._prefix):
                 for found in results:
                     found.pop(key, None)
+                for build in self._builds.values():
+                    build.put(key, ())
                 if row := self._rows.get(key):
                     self._check(key, row)
 
@@ -202,22 +241,24 @@ class _Scan:
             except (ConversionFailed, ValueError) as exc:
                 self.unconverted[key] = f"{self._place(row)}: {exc}"
                 return
-            if self._entries and self._room > 0:
+            if self._builds and self._room > 0:
                 self._converted[key] = encode([packed_key, packed])
                 self._room -= len(packed)
-        if self._entries:
+        if self._builds:
             sort = key[len(self._prefix) :]
             if sort[0] == 0xFF:  # hashed
                 found = sortable_at(held._keys.stored, held._keys.data_in(packed_key))
                 sort = key_of(found, held._orders[""].values)
-            for index, entries in self._entries.items():
+            for index, build in self._builds.items():
                 try:
-                    entries[key] = tuple(
-                        held._entry_of(index, fields, sort) + (_UNIQUE if is_unique else _SHARED)
-                        for fields, is_unique in held._index_keys(packed, [index])[index].items()
-                    )
+                    values = held._index_keys(packed, [index])[index]
+                    build.put(key, tuple(held._entry_of(index, one, sort) for one in values))
                 except (TypeError, ValueError) as exc:
                     self._unindexed[key] = self._misfit(row, index, str(exc))
+                    continue
+                for value, is_unique in values.items():
+                    if not is_unique:
+                        build.exempt(value)
 
     def _place(self, row: bytes) -> str:
         column, packed = self._held._keys, self._held._item_in(row)[0]
@@ -231,32 +272,17 @@ class _Scan:
         label = self._held._in_force[index].label
         return f"{self._place(row)} does not fit the index {label!r}: {reason}"
 
-    def sorted_entries(self) -> dict[str, list[bytes]]:
-        return {
-            index: sorted(chain.from_iterable(entries.values()))
-            for index, entries in self._entries.items()
-        }
-
-    def misfits(self, indexes: dict[str, list[bytes]]) -> Iterator[str]:
+    def misfits(self) -> Iterator[str]:
         yield from self._unindexed.values()
-        for index, entries in indexes.items():
-            first_fields = first_sort = b""
-            is_checked = self._held._in_force[index].is_unique and index not in self.resorted
-            for entry in entries if is_checked else ():
-                sort = sort_key_in(entry[:-1])
-                fields = entry[: -3 - len(sort)]
-                if fields != first_fields or entry[-1:] == _SHARED:
-                    first_fields, first_sort = fields, sort
-                    continue
-                row, other = (
-                    self._rows.get(self._prefix + shortened(one)) for one in (sort, first_sort)
-                )
+        for index, build in self._builds.items():
+            for pair in build.duplicates():
+                row, other = (self._rows.get(self._prefix + shortened(one)) for one in pair)
                 yield self._misfit(row, index, f"{self._place(other)} has the same value")
 
-    def install(self, indexes: dict[str, list[bytes]], stored_name: str) -> None:
+    def install(self, stored_name: str) -> None:
         held = self._held
-        if isinstance(held, Table) and indexes:
-            held._install({index: [one[:-1] for one in indexes[index]] for index in indexes})
+        if isinstance(held, Table) and self._builds:
+            held._install({index: build.pages for index, build in self._builds.items()})
             self._rows.update(self._converted)
             if self._room > 0:
                 migration.finish_converting(self._rows, stored_name)

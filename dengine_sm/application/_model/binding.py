@@ -11,7 +11,7 @@ import attrs
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
 from dengine_sm.application._containers.identity_map import IdentityMap, TrackingDict, TrackingList
-from dengine_sm.application._containers.indexes import Order
+from dengine_sm.application._containers.indexes import Order, Unenforced
 from dengine_sm.application._containers.layout import SCHEMA, Cache, Column, field_key
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model import schema
@@ -82,6 +82,7 @@ class Binding:
         """Whether stored records have fields that their classes lack."""
         self._cache = Cache()
         self._orders: dict[str, tuple[dict[str, Order], dict[str, Order]]] = {}
+        self._unenforced: dict[str, Unenforced] = {}
         self._lookups: dict[str, tuple[bool, list[Any]]] = {}
         for name, field in cls.fields.items():
             stored, entry = self.stored["fields"].get(field.stored_as), own[field.stored_as]
@@ -93,6 +94,8 @@ class Binding:
             self.columns[name] = self._columns(name, shapes, entry)
             if field.container is Table:
                 self._orders[name] = _orders_of(field, stored, shapes, merge.enums)
+                if not field.inherits_indexes and (new := _new_unique(*self._orders[name])):
+                    self._unenforced[name] = Unenforced(new, newest.__is_strict__)
             elif field.container in (dict, set):
                 self._lookups[name] = _lookup_of(field.types[0])
 
@@ -144,7 +147,8 @@ class Binding:
         identity_map = identity_map if name in self.mutable else None
         if field.container is Table:
             orders, in_force = self._orders[name]
-            return Table(rows, key, values, pending, columns[0], orders, in_force, identity_map)
+            indexes = orders, in_force, identity_map, self._unenforced.get(name)
+            return Table(rows, key, values, pending, columns[0], *indexes)
         held: Any
         if field.container is list:
             held = (StateList if identity_map is None else TrackingList)(rows, key, values, pending)
@@ -214,6 +218,11 @@ def _orders_of(
         if field.inherits_indexes and name in stored.get("inherited", ()):  # its class is deleted
             orders[name] = in_force[name].between(values, by_value, names)
     return orders, in_force
+
+
+def _new_unique(orders: dict[str, Order], in_force: dict[str, Order]) -> tuple[Order, ...]:
+    enforced = {name for name, one in in_force.items() if one.is_unique}
+    return tuple(one for one in orders.values() if one.is_unique and one.name not in enforced)
 
 
 def converted(cls: MachineClass, name: str, value: Any) -> Any:

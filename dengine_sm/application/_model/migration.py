@@ -96,6 +96,7 @@ class Outline:
         for key, name, field in fields_by_stored_name(cls):
             if field.container is Table and key in self._stored:
                 self._outline_table(name, field, self._stored[key], self.extended["fields"][key])
+        self.checks_rows = any(one.kind in ("version", "build") for one in self.changes)
         self.is_empty = not self.changes and self.extended == binding.stored
 
     def _of_versions(self, before: MachineClass) -> Iterator[Change]:

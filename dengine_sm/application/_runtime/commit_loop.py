@@ -209,8 +209,10 @@ class Evaluator:
                 damage = exc
                 await self._context.repair(exc, state.machine)
                 continue
-            if requests and self._evaluation.needs_deploy and await self._deployer.meet_need():
-                continue
+            if requests and self._evaluation.needs_deploy:
+                unenforced = self._evaluation.rows.unenforced_index
+                if await self._deployer.meet_need(unenforced):
+                    continue
             postponed = self._evaluation.timers.postponed
             if postponed and passes < _MOST_PASSES and self._deployer.peers.could_run(postponed):
                 passes += 1 if await self._lease.pass_on(effect.base) else _MOST_PASSES

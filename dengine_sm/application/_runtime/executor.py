@@ -170,7 +170,7 @@ class Evaluation:
                 answers.append(self.run_other(request))
             if is_full():
                 break
-        self.needs_deploy |= rows.has_missed_index
+        self.needs_deploy |= rows.has_missed_index or bool(rows.unenforced_index)
         if not self.is_visitor:
             maintenance.maintain(self)
         return answers

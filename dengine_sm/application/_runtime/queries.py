@@ -127,6 +127,11 @@ class ReadableState:
         """Return the changes that deploy this program on some rows of this state."""
         return self._rehearsal().changes(rows, target)
 
+    def keep_rehearsal(self, rehearsal: Rehearsal) -> None:
+        """Tell a rehearsal of all later writes, until the schema changes."""
+        with closing(self.view()) as view, self.errors("read"):
+            self._rehearsed_on, self.rehearsal = self.bind(view), rehearsal
+
     def _forget_rehearsal(self, binding: Binding) -> None:
         """Free its memory when the schema has changed, as by the deploy."""
         if self._rehearsed_on is not binding:

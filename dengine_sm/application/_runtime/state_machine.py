@@ -15,6 +15,7 @@ from dengine_sm._base.deprecation import adapter
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import length_in
 from dengine_sm.application._containers.layout import CLOCK, NEXT_DUE, OLD_CALLS, SCHEMA, USERS
+from dengine_sm.application._deploy.progress import recorded
 from dengine_sm.application._inspect.recent_calls import RecentCalls
 from dengine_sm.application._model import (
     decimals,
@@ -283,6 +284,7 @@ class Application(MachineOnEngine):
             unfinished = {
                 "converting": [name for name in fields if fields[name]["earlier"]],
                 "building": [f"{name}({index})" for name in unready for index in unready[name]],
+                "deploy_progress": recorded(rows),
                 "role": "" if self.state.runs_jobs else "reader",
                 "tasks": Tasks(rows).describe({**self.state.waiting_tasks}),
                 "timers": failed_timers.describe(rows),

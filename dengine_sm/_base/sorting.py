@@ -1,0 +1,30 @@
+"""Sorts many keys without holding the interpreter lock for long."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+RUN = 8192
+"""Keys sorted in one go: `sorted` holds the interpreter lock, this many for about 2 ms."""
+_SAMPLED = 32
+"""Keys of each run from which the bounds of the merged parts are chosen."""
+
+
+def sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Yield keys in order, in parts of about `RUN`, so that other threads run in between.
+
+    This is a sample sort: each part takes the same key range from all sorted runs.
+    """
+    rest, step = iter(keys), RUN // _SAMPLED
+    runs = [*iter(lambda: sorted(islice(rest, RUN)), [])]
+    # The offsets differ, or the samples of random keys would cluster at the same quantiles.
+    samples = sorted(key for at, run in enumerate(runs) for key in run[at * 97 % step :: step])
+    for bound in [*samples[_SAMPLED::_SAMPLED], None]:
+        part: list[bytes] = []
+        for run in runs:
+            end = len(run) if bound is None else bisect_left(run, bound)
+            part += run[:end]
+            del run[:end]
+        yield sorted(part)

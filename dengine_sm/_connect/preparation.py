@@ -1,0 +1,197 @@
+"""Checks this process's deploy before it takes the node over, while the earlier code still serves.
+
+The process reads the state as a local query does, and builds its new indexes on that copy. Its node
+then starts from this work, so the other processes' commands wait only for what has changed since.
+A lock lets one process of a directory do that at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.forks import uninherited
+from dengine_sm._base.platform import lock
+from dengine_sm._base.threads import in_daemon
+from dengine_sm._connect.errors import NotLocalError
+from dengine_sm._connect.local_reads import LocalReader
+from dengine_sm._loader.load import ON
+from dengine_sm.application import Machine
+from dengine_sm.application._internal import (
+    SHOW_S,
+    CheckProgress,
+    HeadStart,
+    Limits,
+    ReadableState,
+    rounds,
+)
+from dengine_sm.application.failures import ConversionFailed, SchemaError
+from dengine_sm.errors import DEngineError
+from dengine_sm.node._directory import stored_by
+from dengine_sm.node._process_notes import CheckNote, LockedFile
+
+if TYPE_CHECKING:
+    from dengine_sm._connect.host import Hosting
+
+_FOLLOW_S = 0.1
+_ANSWER_S = 60.0
+"""For an answer of the host, which may be a copy of all rows."""
+
+logger = logging.getLogger("dengine_sm.connect")
+
+
+class Preparation:
+    """The preparation of one takeover. It holds the lock from `begin` until `end`.
+
+    Args:
+        machine: the class of this process.
+        hosting: of this process.
+    """
+
+    def __init__(self, machine: type[Machine], hosting: Hosting) -> None:
+        self._machine, self._hosting = machine, hosting
+        self._path = hosting.directory.socket.parent / "preparing"
+        self._lock: LockedFile | None = None
+        self._reader: LocalReader | None = None
+        """Unless it is the connection's."""
+        self._task: asyncio.Task[None] | None = None
+        self._head_start: HeadStart | None = None
+        self._progress = CheckProgress()
+        self._has_ended = False
+        self.refusal: Exception | None = None
+        """Why the code cannot be deployed."""
+        self.is_done = False
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this process is reading the state or checking it."""
+        return self._task is not None and not self.is_done
+
+    def take_turn(self) -> bool:
+        """Take the lock, unless another process has it. Without the file, there are no turns."""
+        if self._lock is None:
+            with suppress(OSError):
+                file = uninherited(lambda: LockedFile(self._path, "a"))
+                try:
+                    lock(file.fileno(), is_shared=False)
+                except BlockingIOError:
+                    file.close()
+                    return False
+                self._lock = file
+        return True
+
+    def begin(self, limits: Callable[[], Limits], on_done: Callable[[], None]) -> None:
+        """Begin in the background, unless that has happened, or it is another process's turn."""
+        if self._task is None and self.take_turn():
+            self._task = asyncio.create_task(self._run(limits, on_done))
+
+    async def _run(self, limits: Callable[[], Limits], on_done: Callable[[], None]) -> None:
+        directory, note = self._hosting.directory, CheckNote(self._hosting.directory.path)
+        try:
+            head_start = HeadStart(self._machine, limits())
+            reader = self._choose_reader()
+            work = in_daemon(lambda: self._check(reader, head_start), "dengine-sm-deploy")
+            try:
+                while not (await asyncio.wait([work], timeout=SHOW_S))[0]:
+                    note.show(self._progress.latest)
+            finally:
+                work.cancel()
+            work.result()
+        except Exception as exc:  # the node then starts without it, and names any lasting cause
+            logger.debug("%s: the takeover is not prepared: %r", directory.path, exc)
+        finally:
+            note.clear()
+        self.is_done, self._reader = True, None
+        on_done()
+
+    def _choose_reader(self) -> LocalReader:
+        """Share the connection's reader if that is on the node's files, or else make one."""
+        hosting = self._hosting
+        if hosting.reader is not None and hosting.reader.shared is not None:
+            return hosting.reader
+        self._reader = LocalReader(
+            self._machine,
+            hosting.directory,
+            hosting,
+            is_forced=ON not in stored_by(hosting.directory.path),  # no copy of a state on disk
+            may_share=True,
+            timeout_s=_ANSWER_S,
+            max_staleness_s=0,
+        )
+        return self._reader
+
+    def _check(self, reader: LocalReader, head_start: HeadStart) -> None:
+        def check(copy: ReadableState) -> None:
+            following.start()
+            try:
+                head_start.check(copy, self._hosting.declarations(), self._report)
+            except (SchemaError, ConversionFailed) as exc:
+                self.refusal = exc
+
+        following, is_own = _Following(reader), reader is not self._hosting.reader
+        try:
+            for _ in rounds():
+                reader.run(check, since_s=time.monotonic())
+                if self.refusal is not None or self._has_ended:
+                    return
+                self._head_start = head_start
+        finally:
+            self.stop_following()
+            following.stop()
+            if is_own:
+                reader.close()
+
+    def _report(self, field: str, checked: int, rows: int) -> None:
+        if self._has_ended:
+            raise asyncio.CancelledError
+        self._progress(field, checked, rows)
+
+    def stop_following(self) -> None:
+        """End with the present round, and wait for no host."""
+        if self._reader is not None:
+            self._reader.stop_waiting()
+
+    def head_start(self) -> HeadStart | None:
+        """Return the result, unless another directory has taken the place of this one."""
+        with suppress(OSError):
+            if self._lock and os.path.samestat(os.fstat(self._lock.fileno()), self._path.stat()):
+                return None if self.refusal else self._head_start
+        return None
+
+    def end(self) -> None:
+        """Abandon the work, or free its result, and let another process prepare."""
+        self._has_ended, self._head_start = True, None
+        self.stop_following()
+        if self._task is not None:
+            self._task.cancel()
+        if self._lock is not None:
+            self._lock.close()
+
+
+class _Following:
+    """Keeps a copy up to date during a long check: the host keeps only its latest entries."""
+
+    def __init__(self, reader: LocalReader) -> None:
+        self._reader, self._is_stopped = reader, threading.Event()
+        self._thread = threading.Thread(target=self._run, name="dengine-sm-follow", daemon=True)
+
+    def start(self) -> None:
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def _run(self) -> None:
+        while not self._is_stopped.wait(_FOLLOW_S):
+            with suppress(DEngineError, NotLocalError):  # the next round meets the cause, too
+                self._reader.run(lambda copy: copy.view().close(), since_s=time.monotonic())
+
+    def stop(self) -> None:
+        """Return when the copy no longer changes."""
+        self._is_stopped.set()
+        if self._thread.ident is not None:
+            self._thread.join()

@@ -1,0 +1,83 @@
+"""What a process works out for its node while another process still serves the commands."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Any
+
+from dengine_sm.application._deploy.dry_run import Rehearsal, Report
+from dengine_sm.application._model import schema_agreement
+from dengine_sm.application._model.binding import Limits
+from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.migration import Declarations, Outline, Target
+from dengine_sm.application._runtime import effects
+from dengine_sm.application._runtime.queries import ReadableState
+from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.contract import Entry, LogId
+from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._rows import STATE
+
+
+class HeadStart:
+    """The check of a deploy on a copy of the state, and that copy if it is in memory.
+
+    Args:
+        newest: the newest class of this program.
+        limits: those of the node.
+    """
+
+    def __init__(self, newest: MachineClass, limits: Limits) -> None:
+        self._newest, self._rehearsal = newest, Rehearsal(newest, limits)
+        self._copy: ReadableState | None = None
+
+    def check(self, copy: ReadableState, declared: Declarations, report: Report) -> None:
+        """Check the deploy on the present rows; a later call checks only those that have changed.
+
+        Raises:
+            SchemaError, ConversionFailed: the node would not start.
+        """
+        with closing(copy.view()) as rows, copy.errors("read"):
+            if not copy.progress_in(rows.get(STATE)).base:
+                return  # the log has no effects yet
+            of_peers = schema_agreement.indexes_of(schema_agreement.offers(rows).values())
+            target = Target(self._newest.version, declared | of_peers)
+            outline = Outline(copy.bind(rows), target)
+        # A query may have done the work. It knows no limits, which only a conversion can exceed.
+        if copy.rehearsal is not None and not outline.versions:
+            self._rehearsal = copy.rehearsal
+        if outline.checks_rows:
+            copy.keep_rehearsal(self._rehearsal)
+            with self._rehearsal.lock, closing(copy.view()) as rows, copy.errors("read"):
+                self._rehearsal.changes(rows, target, report)
+        self._copy = copy
+
+    @property
+    def rows_reach(self) -> LogId | None:
+        """The last entry in the copy, if `fill` can hand that over."""
+        return self._copy.progress.last_applied if type(self._copy) is ApplicationState else None
+
+    @property
+    def check_reaches(self) -> int | None:
+        """The index up to which the check knows the changed rows; None if there is no check."""
+        return self._rehearsal.known_index
+
+    def fill(self, machine: Any) -> bool:
+        """Move the copy into an empty machine, if that keeps its rows in memory too."""
+        copy, state = self._copy, machine.state
+        if not (isinstance(copy, ApplicationState) and isinstance(state.store, MemoryEngine)):
+            return False
+        self._copy = None
+        state.store.take_rows(copy.store)
+        state.open()
+        return True
+
+    def note(self, entries: Sequence[Entry]) -> None:
+        """Tell the check of entries that a stored state has, and the copy did not have."""
+        for entry in entries:
+            if (keys := effects.keys_in(entry.data)) is not None:
+                self._rehearsal.note(entry.index - 1, entry.index, keys)
+
+    def hand_check_to(self, machine: Any) -> None:
+        """Let a machine go on with the check, before it applies an entry."""
+        machine.state.rehearsal, self._copy = self._rehearsal, None

@@ -1,0 +1,83 @@
+"""Builds the tree of a new index in memory, and keeps it in step with the rows until the deploy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from dengine_sm._base.sorting import sorted_parts
+from dengine_sm.application._containers.btree import Tree
+from dengine_sm.application._containers.containers import Changes
+from dengine_sm.application._containers.spans import END
+from dengine_sm.application._containers.table import sort_key_in
+
+
+class IndexBuild:
+    """Collects the entries of all rows until `load`; after that, a change takes logarithmic time.
+
+    Args:
+        is_unique: whether to look for duplicates.
+    """
+
+    def __init__(self, *, is_unique: bool) -> None:
+        self._is_unique = is_unique
+        self._entries: dict[bytes, tuple[bytes, ...]] = {}
+        """By the key of their row."""
+        self._exempt: set[bytes] = set()
+        """The values that several rows may have, because a part of them is None."""
+        self._suspects: set[bytes] = set()
+        """The values that have had a second row, or may have had."""
+        self.pages: Changes = {}
+        """The rows of the tree, without its prefix."""
+        self._tree: Tree | None = None
+
+    def exempt(self, value: bytes) -> None:
+        """Let several rows have a value."""
+        if self._is_unique:
+            self._exempt.add(value)
+
+    def put(self, key: bytes, entries: tuple[bytes, ...]) -> None:
+        """Set the entries of a row."""
+        if self._tree is not None:
+            for entry in self._entries.pop(key, ()):
+                self._tree.erase(entry)  # a purge may come before the deploy
+            if entries:
+                self._tree.add(*entries)
+            if self._is_unique:
+                self._suspects.update(map(_value_in, entries))
+        if entries:
+            self._entries[key] = entries
+
+    def load(self) -> None:
+        """Build the tree. No step holds the interpreter lock for long, so the node goes on."""
+        entries: list[bytes] = []
+        for part in sorted_parts(chain.from_iterable(self._entries.values())):
+            entries += part
+        last = None
+        for value in map(_value_in, entries if self._is_unique else ()):
+            if value == last:
+                self._suspects.add(value)
+            last = value
+        self._tree = Tree(b"", self.pages.get, self.pages, lambda error: error)
+        self._tree.load(entries)
+
+    def duplicates(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the sort key of each row that repeats a value, and that of the first with it."""
+        assert self._tree is not None
+        for value in sorted(self._suspects):
+            rows = map(sort_key_in, () if value in self._exempt else self._walk(value))
+            first, is_repeated = next(rows, b""), False
+            for other in rows:
+                is_repeated = True
+                yield other, first
+            if not is_repeated:
+                self._suspects.discard(value)
+
+    def _walk(self, value: bytes) -> Iterator[bytes]:
+        assert self._tree is not None
+        return self._tree.walk(value, value + END)
+
+
+def _value_in(entry: bytes) -> bytes:
+    """Return the sort key of the indexed fields."""
+    return entry[: -2 - int.from_bytes(entry[-2:], "big")]

@@ -1,0 +1,51 @@
+"""Shows how far a deploy has checked the rows.
+
+The other nodes of a cluster read it in the row `CHECKS`, which has `{node: [time, progress]}`.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from dengine_sm._base.codec import encode
+from dengine_sm._base.progress import ProgressLog
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.layout import CHECKS
+from dengine_sm.application._model.schema_agreement import ANNOUNCE_MS
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
+
+SHOW_S = 1.0
+"""The progress is shown this often, so a short check shows none."""
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+class CheckProgress:
+    """The `Report` of one check. The checking thread calls it, and any thread may read it."""
+
+    def __init__(self) -> None:
+        self._log = ProgressLog(logger)
+        self.latest: dict[str, Any] | None = None
+
+    def __call__(self, field: str, checked: int, rows: int) -> None:
+        """Note the progress, and log it now and then."""
+        self.latest = {"field": field, "checked": checked, "rows": rows}
+        self._log.info("checking %s for the deploy: %d of %d rows", field, checked, rows)
+
+
+def record(rows: Overlay, node: str, progress: dict[str, Any] | None, elapsed_ms: int) -> None:
+    """Store or remove the progress of a node, and forget that of silent ones."""
+    stored = layout.read(rows, CHECKS, {})
+    kept = {name: one for name, one in stored.items() if one[0] + ANNOUNCE_MS > elapsed_ms}
+    kept.pop(node, None)
+    if progress:
+        kept[node] = [elapsed_ms, progress]
+    if kept != stored:
+        rows.update({CHECKS: encode(kept) if kept else None})
+
+
+def recorded(rows: Rows) -> list[dict[str, Any]]:
+    """Return the progress of each node; one that was killed may still be among them."""
+    return [{**one[1], "node": name} for name, one in layout.read(rows, CHECKS, {}).items()]

@@ -1,0 +1,109 @@
+"""Lets the processes of a directory put notes into the node's status.
+
+A note is a file on which its process holds a lock. So it outlasts a takeover, and ends with that
+process.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._base.forks import uninherited
+from dengine_sm._base.platform import lock
+
+_FOLDER, _REPLICA, _CHECK = ".connect", "replica-", "check-"
+
+
+class LockedFile(io.FileIO):
+    """A file for `uninherited`."""
+
+    def fileno(self) -> int:
+        """Return its number; -1 after it was closed."""
+        return -1 if self.closed else super().fileno()
+
+
+class _Note:
+    """A note of one connection; for one thread at a time."""
+
+    def __init__(self, data_dir: Path, prefix: str) -> None:
+        self._data_dir, self._prefix = data_dir, prefix
+        self._path = data_dir / _FOLDER / f"{prefix}{os.getpid()}-{os.urandom(4).hex()}"
+        self._file: LockedFile | None = None
+
+    def _write(self, text: str) -> None:
+        """Replace the note. A full disk must not fail a call, so an error is ignored."""
+        _notes(self._data_dir, self._prefix)  # removes the files of dead processes
+        aside, earlier = self._path.with_name(f"new-{self._path.name}"), self._file
+        with suppress(OSError):
+            try:
+                self._file = uninherited(lambda: LockedFile(aside, "w"))
+                lock(self._file.fileno(), is_shared=False)
+                self._file.write(text.encode())
+                aside.rename(self._path)  # after the lock, or a reader would remove it as stale
+            finally:
+                if earlier is not None:
+                    earlier.close()
+                aside.unlink(missing_ok=True)
+
+    def clear(self) -> None:
+        """Remove the note, if there is one."""
+        file, self._file = self._file, None
+        if file is not None:
+            with suppress(OSError):
+                self._path.unlink()
+            file.close()
+
+
+class ReplicaWarning(_Note):
+    """Says that a replica is nearly full, or outgrown."""
+
+    def __init__(self, data_dir: Path) -> None:
+        super().__init__(data_dir, _REPLICA)
+
+    def show(self, text: str) -> None:
+        """Replace the warning."""
+        self._write(f"process {os.getpid()}: {text}")
+
+
+class CheckNote(_Note):
+    """Says how far the check of a deploy is."""
+
+    def __init__(self, data_dir: Path) -> None:
+        super().__init__(data_dir, _CHECK)
+
+    def show(self, progress: dict[str, Any] | None) -> None:
+        """Replace the progress; None removes it."""
+        if progress is None:
+            return self.clear()
+        with suppress(OSError):  # the first node of a directory has not made it yet
+            self._path.parent.mkdir(mode=0o700, exist_ok=True)
+        return self._write(json.dumps(progress | {"process": os.getpid()}))
+
+
+def replica_warnings(data_dir: Path) -> list[str]:
+    """Return the warnings of the live processes."""
+    return _notes(data_dir, _REPLICA)
+
+
+def check_notes(data_dir: Path) -> list[dict[str, Any]]:
+    """Return the progress of the live processes that check a deploy."""
+    return [*map(json.loads, _notes(data_dir, _CHECK))]
+
+
+def _notes(data_dir: Path, prefix: str) -> list[str]:
+    found = set[str]()
+    for path in (data_dir / _FOLDER).glob(f"{prefix}*"):
+        with suppress(OSError), open(path, "rb") as file:
+            try:
+                lock(file.fileno(), is_shared=True)
+            except BlockingIOError:
+                found.add(file.read().decode(errors="replace"))
+            else:
+                if os.path.samestat(os.fstat(file.fileno()), path.stat()):  # or it is replaced
+                    path.unlink()
+    return sorted(found)

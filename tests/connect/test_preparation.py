@@ -1,0 +1,196 @@
+"""A worker with a new index builds it while the earlier code serves, and only then takes over."""
+
+# ruff: noqa: F401, F811 - fixtures are imported
+
+from __future__ import annotations
+
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from application.test_index_builds import FILL, UNIQUE, gate
+from connect.hosts import hosting
+from connect.test_deploying import do, show
+from connect.test_urls import url
+from support.polling import until
+from support.site import site, version_2
+
+from dengine_sm import ClientError, UniqueViolation, connect
+from dengine_sm._connect.preparation import Preparation
+from dengine_sm.application import SchemaError
+from dengine_sm.node import _lifecycle
+
+pytestmark = pytest.mark.slow
+ANN = "[*self.users.index('name').find('ann').keys()]"
+
+
+@pytest.fixture(
+    params=["directory file", "directory sqlite", "directory lmdb", "url file", "url sqlite"]
+)
+def place(request, tmp_path):
+    kind, backend = request.param.split()
+    if backend != "file":
+        pytest.importorskip(f"dengine_sm_{backend}")
+    return request.getfixturevalue("url") if kind == "url" else f"{tmp_path}/data/", backend
+
+
+@pytest.fixture
+def worker(place):
+    with ExitStack() as stack:
+
+        def worker(machine, **options):
+            stack.callback((made := connect(machine, place[0], backend=place[1], **options)).close)
+            return made
+
+        yield worker
+
+
+@pytest.fixture
+def service(worker):
+    do(service := worker(site()), FILL)
+    return service
+
+
+@pytest.fixture
+def later(gate):
+    with ThreadPoolExecutor() as pool:
+        yield pool.submit
+        gate.is_open.set()
+
+
+def progress_of(connection):
+    return connection.status()["machine"].get("deploy_progress")
+
+
+def test_the_service_commits_while_one_of_two_new_workers_builds(
+    place,
+    worker,
+    service,
+    gate,
+    later,
+    monkeypatch,
+):
+    new, node = site(UNIQUE), hosting(service).node
+    workers = worker(new), worker(new)
+    calls = [later(do, one, "self.users[99] = User('ann')") for one in workers]
+
+    [shown] = until(lambda: progress_of(service))
+    do(service, "self.users[3].name = 'ann'; del self.users[4]")
+    assert show(workers[0], "self.users[3].name") == "'ann'"
+    assert hosting(service).node is node
+    monkeypatch.delattr(_lifecycle, "begin_state")  # no state is loaded during the takeover
+    gate.is_open.set()
+
+    for call in calls:
+        with pytest.raises(UniqueViolation):
+            call.result()
+    assert shown == {"field": "users", "checked": 10, "rows": 50, "process": shown["process"]}
+    assert (show(workers[1], ANN), show(service, "len(self.users)")) == ("[3]", "49")
+    assert len(gate.checked) == 51
+    assert not progress_of(service)
+
+
+def test_writes_just_before_the_takeover_are_checked(worker, service, gate, monkeypatch):
+    gate.is_open.set()
+    new, check = worker(site(UNIQUE)), Preparation._check
+
+    def write_afterwards(*args):
+        check(*args)
+        do(service, "self.users[3].name = 'ann'")
+
+    monkeypatch.setattr(Preparation, "_check", write_afterwards)
+    do(new, "pass")
+
+    assert show(new, ANN) == "[3]"
+    assert len(gate.checked) == 51
+
+
+def test_a_duplicate_from_during_the_build_leaves_the_service_alone(
+    worker,
+    service,
+    gate,
+    later,
+):
+    node, call = hosting(service).node, later(do, worker(site(UNIQUE)), "self.users.clear()")
+    assert gate.is_reached.wait(30)
+    do(service, "self.users[3].name = 'user 7'")
+    gate.is_open.set()
+
+    with pytest.raises(SchemaError, match=r"users\[7\] .* users\[3\] has the same"):
+        call.result()
+    do(service, "self.users[4].name = 'user 7'")
+    assert hosting(service).node is node
+
+
+def test_the_build_goes_on_when_the_service_stops(worker, service, gate, later):
+    new = worker(site(UNIQUE), host=True)
+    opening = later(new.open)
+    assert gate.is_reached.wait(30)
+    do(service, "self.users[3].name = 'ann'")
+    service.close()
+    gate.is_open.set()
+
+    opening.result()
+    do(new, "pass")
+    assert show(new, ANN) == "[3]"
+    assert len(gate.checked) == 51
+
+
+@pytest.mark.parametrize("place", ["directory file"], indirect=True)
+def test_a_worker_that_gives_up_leaves_the_turn_to_another(worker, service, gate):
+    first = worker(new := site(UNIQUE), timeout_s=0.3)
+    with pytest.raises(ClientError) as late:
+        do(first, "self.users.clear()")
+    first.close()
+    gate.is_open.set()
+
+    assert "checks its deploy" in str(late.value)
+    do(second := worker(new), "self.users[3].name = 'ann'")
+    assert show(second, ANN) == "[3]"
+
+
+@pytest.mark.parametrize("place", ["directory sqlite"], indirect=True)
+def test_the_check_in_open_is_not_repeated(worker, service, gate):
+    gate.is_open.set()
+    (new := worker(site(UNIQUE))).open()
+    do(service, "self.users[3].name = 'ann'")
+    do(new, "pass")
+
+    assert show(new, ANN) == "[3]"
+    assert len(gate.checked) == 51
+
+
+def test_a_version_is_converted_beside_the_service(worker, service, gate, later):
+    new = worker(site(UNIQUE, more=version_2("User(old.name.lower())")))
+    call = later(do, new, "pass")
+    assert gate.is_reached.wait(30)
+    do(service, "self.users[3].name = 'ANN'")
+    gate.is_open.set()
+
+    call.result()
+    assert show(new, ANN) == "[3]"
+    assert len(gate.checked) == 51
+
+
+@pytest.mark.parametrize("place", ["directory file"], indirect=True)
+def test_the_copy_of_a_directory_that_was_replaced_is_not_used(
+    place,
+    worker,
+    service,
+    gate,
+    later,
+    tmp_path,
+):
+    with connect(old := site(), tmp_path / "other") as other:
+        for _ in range(5):
+            other.execute(old.do, "self.users[70] = User('ann')")
+    call = later(do, new := worker(site(UNIQUE)), "pass")
+    assert gate.is_reached.wait(30)
+    service.close()
+    shutil.move(place[0], tmp_path / "away")
+    shutil.move(tmp_path / "other", place[0].rstrip("/"))
+    gate.is_open.set()
+
+    call.result()
+    assert show(new, "[*self.users]") == "[70]"
