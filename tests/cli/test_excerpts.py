@@ -13,6 +13,7 @@ from typing import Annotated
 import pytest
 from admin.test_past import files_in
 from dengine_sm_postgres._store import PostgresStore
+from cli.test_cli_urls import any_url, no_wait  # noqa: F401 - fixtures
 from releases.data.read_1602308 import unpack
 from support.cli import cli, cli_json
 from support.effort import EFFORT
@@ -361,15 +362,18 @@ def test_filtering_holds_no_more_rows_as_the_data_grows(monkeypatch):
     assert found.size_bytes == pytest.approx(size_bytes, rel=0.5)
 
 
-def test_a_node_records_an_excerpt_of_a_state_that_it_has_downloaded(url):
+def test_a_node_records_an_excerpt_of_a_state_that_it_has_downloaded(any_url):  # noqa: F811
     with service("data/", NEVER) as depot:
         depot.execute(Calls.store, 0, 1000)
-    cli("move", "data/", "--target", url)
+    cli("move", "data/", "--target", any_url)
 
-    with service(url, 100_000) as depot:
+    with service(any_url, 100_000) as depot:
         depot.execute(Calls.store, 1000, 1)
+    with service(any_url, NEVER) as depot:
+        for number in range(1001, 1100):
+            depot.execute(Calls.store, number, 1)
 
-    assert assert_same(STATUS, url, *WHOLE_STATE, *SNAPSHOT)[0]["entries"] == 1001
+    assert assert_same(STATUS, any_url, *WHOLE_STATE, *SNAPSHOT)[0]["entries"] == 1100
 
 
 def test_a_plan_reads_the_end_of_a_running_directory():
