@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -19,8 +20,9 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._history.excerpts import Excerpt, unless_left_out
 from dengine_sm._history.shared_log import OnServers
-from dengine_sm.application import Application, Machine
+from dengine_sm.application import Application, Machine, SchemaError
 from dengine_sm.application._internal import admin
+from dengine_sm.errors import StorageError
 from dengine_sm.storage._memory import MemoryEngine
 
 
@@ -121,4 +123,7 @@ def answer(
         finally:
             application.stop()
 
-    return None if log and log.is_sealed else unless_left_out(excerpt, ask)
+    if log is None or not log.is_sealed:
+        with suppress(SchemaError, StorageError):  # scripts know the errors that a node gives
+            return unless_left_out(excerpt, ask)
+    return None

@@ -84,9 +84,15 @@ def _range_in(source: Source, since: Moment | None, until: Moment | None) -> Log
         return range_of(source, since, until)
     with progress_bar("downloading") as source.report:
         log_range = range_of(source, since, until)
-    if note := source.other_branches():
-        click.echo(f"note: {note}", err=True)
+    if note := branch_note(source):
+        click.echo(note, err=True)
     return log_range
+
+
+def branch_note(source: Source) -> str:
+    """Return which branch of a continuous backup is read; nothing if there is no choice."""
+    note = source.other_branches() if isinstance(source, InContinuousBackup) else ""
+    return note and f"note: {note}"
 
 
 async def _receive(

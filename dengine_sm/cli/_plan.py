@@ -19,7 +19,7 @@ from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._backup import fetch_backup
-from dengine_sm.cli._history_options import read_range, source_of
+from dengine_sm.cli._history_options import branch_note, read_range, source_of
 from dengine_sm.cli._loading import import_machine
 from dengine_sm.cli._output import print_result, progress_bar, progress_display
 from dengine_sm.cli._target import (
@@ -93,7 +93,10 @@ def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
 
             return plan_of(cls, rows, limits, report)
 
-    if found := unless_left_out(recorded := _recorded(ask.target, cls.data_name), check):
+    recorded, note = _recorded(ask.target, cls.data_name)
+    if found := unless_left_out(recorded, check):
+        if note:
+            click.echo(note, err=True)
         return found
     with ExitStack() as stack:
         log_range, scratch = _read(stack, ask, machine, cls.data_name)
@@ -109,8 +112,8 @@ def _format_of(data_name: str) -> str:
     return f"machine {data_name}/2"
 
 
-def _recorded(target: Target, data_name: str) -> Excerpt | None:
-    """Return the excerpt that a node has recorded in the target's log, if that can be read here."""
+def _recorded(target: Target, data_name: str) -> tuple[Excerpt | None, str]:
+    """Return the excerpt in the target's log, if that can be read here, and its `branch_note`."""
     from dengine_sm._history.excerpts import recorded_excerpt
     from dengine_sm._history.source import NoHistoryError
 
@@ -121,8 +124,8 @@ def _recorded(target: Target, data_name: str) -> Excerpt | None:
             source_of(target, Path(scratch)) as source,
         ):
             if source.format == _format_of(data_name):
-                return recorded_excerpt(source)
-    return None
+                return recorded_excerpt(source), branch_note(source)
+    return None, ""
 
 
 def _read(stack: ExitStack, ask: Ask, machine: str, data_name: str) -> tuple[LogRange, Path]:

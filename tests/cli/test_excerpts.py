@@ -12,8 +12,8 @@ from typing import Annotated
 
 import pytest
 from admin.test_past import files_in
-from dengine_sm_postgres._store import PostgresStore
 from cli.test_cli_urls import any_url, no_wait  # noqa: F401 - fixtures
+from dengine_sm_postgres._store import PostgresStore
 from releases.data.read_1602308 import unpack
 from support.cli import cli, cli_json
 from support.effort import EFFORT
@@ -35,6 +35,7 @@ from dengine_sm import (
 )
 from dengine_sm._admin import inspection
 from dengine_sm._history import excerpts
+from dengine_sm._history.replay import rows_at
 from dengine_sm._history.shared_log import OnServers
 from dengine_sm._history.source import InDirectory, range_of
 from dengine_sm.application import pending_tasks
@@ -141,6 +142,10 @@ class Idle(Machine, data_name="Depot"):
     parcels: Table[int, Parcel] = table()
     alarms: dict[int, Timer]
     motto: str = ""
+
+
+class Misfit(Machine, data_name="Depot"):
+    parcels: Table[str, int] = table()
 
 
 def machine(cls):
@@ -354,7 +359,7 @@ def test_filtering_holds_no_more_rows_as_the_data_grows(monkeypatch):
             depot.execute(Calls.store, 0, count)
         cli("snapshot", "--target", "data/")
         found = excerpts.excerpt_of(range_of(InDirectory(Path("data")), None, None), int)
-        held.append((len(found), len(found._sizes) <= 1000))
+        held.append((len(found._rows), len(found._sizes) <= 1000))
         with service("data/", NEVER) as depot:
             size_bytes = depot.status()["state_bytes"]
 
@@ -384,6 +389,31 @@ def test_a_plan_reads_the_end_of_a_running_directory():
         [found] = assert_same(("plan", *machine(Extended)), "data/", *WHOLE_STATE, *SNAPSHOT)
 
     assert {"opens_at", "vans"} <= {one["place"].partition("[")[0] for one in found["changes"]}
+
+
+def test_a_recorded_excerpt_has_each_row_as_the_state_does_or_refuses_it(tmp_path):
+    def compare():
+        source = InDirectory(Path("data"))
+        found, refused = excerpts.recorded_excerpt(source), set()
+        (scratch := tmp_path / uuid.uuid4().hex).mkdir()
+        with rows_at(range_of(source, None, None), scratch, int) as rows:
+            for key, row in rows.scan(b"\1", None):
+                try:
+                    assert found.get(key) == row
+                except excerpt.LeftOutError:
+                    refused.add(key)
+        return refused
+
+    with service("data/") as depot:
+        depot.execute(Calls.store, 0, 10)
+        depot.execute(Calls.set_alarms, 0, 10)
+        depot.execute(Calls.cancel_alarms, 3, 4)  # leaves a gap
+        depot.execute(Calls.say, "x" * 5000)
+    before = compare()
+    with service("data/", NEVER) as depot:
+        depot.execute(Calls.say, "short")
+
+    assert before - compare() == {b"\2motto"}
 
 
 def recorded_in(path):
@@ -416,6 +446,31 @@ def test_a_purge_erases_the_old_excerpts_and_the_service_records_a_new_one():
         cli("purge", "--target", "data/", "--yes")
 
         assert not any(b"a secret" in one for one in until(lambda: recorded_in("data")))
+
+
+@pytest.mark.parametrize("words", [TIMERS, ("plan",)])
+def test_a_class_that_cannot_read_the_state_gets_the_same_answer(words):
+    with service("data/") as depot:
+        depot.execute(Calls.set_alarms, 0, 1)
+
+    observed = output_of((*words, *machine(Misfit)), "data/")
+
+    assert observed == output_of_whole_state((*words, *machine(Misfit)), "data/")
+    assert observed[0]
+
+
+def test_a_plan_names_the_branch_of_a_backup():
+    Path("safe").mkdir()
+    with service("data/", backup="safe") as depot:
+        depot.execute(Calls.store, 0, 1)
+    cli("restore", "safe", "--target", "restored/", "--take-over")
+    with service("restored/", backup="safe") as depot:
+        depot.execute(Calls.store, 1, 1)
+
+    with forbidding(*SNAPSHOT):
+        result = cli("plan", *machine(Extended), "--target", "safe")
+
+    assert result.stderr.count("note: this is branch") == 1
 
 
 def test_damage_after_an_excerpt_is_reported():

@@ -90,9 +90,6 @@ class Excerpt:
         excerpt._too_long.update(too_long)
         return excerpt
 
-    def __len__(self) -> int:
-        return len(self._rows)
-
     @property
     def progress(self) -> Progress:
         """The position in the log."""
