@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import pairwise
 from operator import attrgetter
 from typing import Any, TypeAlias
 
@@ -41,7 +42,7 @@ MAGIC = b"\xffE2"
 """No CBOR item begins like this, so no command does."""
 _EFFECT, _WAIT, _END = range(3)
 _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str], _END: [int, int]}
-_OVERHEAD_BYTES = 100
+_OVERHEAD_BYTES, _FIRST_PART_BYTES = 100, 4096
 _RESERVATION = b"reserved silence "
 """Longer than the id of an effect."""
 _SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
@@ -131,8 +132,11 @@ class Effect:
         """Yield the log entries; the effect commits with the last one."""
         body = encode((self.rows, self.notes))
         size = max_bytes - _OVERHEAD_BYTES - 4 * len(node)
-        for number, start in enumerate(range(0, len(body), size)):
-            is_last, part = start + size >= len(body), body[start : start + size]
+        # The first part takes the turn. It is small, since all nodes read it even if it loses.
+        first = min(size, _FIRST_PART_BYTES) if node and len(body) > size else size
+        cuts = [0, *range(first, len(body), size), len(body)]
+        for number, (start, stop) in enumerate(pairwise(cuts)):
+            is_last, part = stop == len(body), body[start:stop]
             yield MAGIC + encode((_EFFECT, node, self.base, self.id, number, is_last, part))
 
     def fields(self, node: str) -> list[Any]:
