@@ -23,6 +23,7 @@ from dengine_sm._history.shared_log import OnServers
 from dengine_sm.application import Application, Machine, SchemaError
 from dengine_sm.application._internal import admin
 from dengine_sm.errors import StorageError
+from dengine_sm.node._process_notes import with_live_checks
 from dengine_sm.storage._memory import MemoryEngine
 
 
@@ -54,6 +55,8 @@ class Inspection:
         position = {"last_applied": attrs.asdict(last), "commit_index": last.index}
         entries = self._application.len()
         machine = json.loads(json.dumps(self._application.describe_machine()))
+        members = self._log.nodes() if self._log and "deploy_progress" in machine else ()
+        machine = with_live_checks(machine, {one.name for one in members})
         if (log := self._log) is None:
             return position | {"entries": entries, "machine": machine}
         divergence = log.divergence or (facts and facts.divergence)

@@ -251,6 +251,8 @@ def _status(ask: Ask) -> dict[str, Any]:
         found = ask(lambda client: client.status(), lambda data: data.status())
     except MissingCodeError as exc:
         return _visit.describe(ask.target, exc.format)
+    if found["machine"]:
+        found["machine"] = _visit.with_starting_nodes(found["machine"], ask.target)
     if ask.has_read_copy:
         return _visit.of_copy(found, ask.target.data())
     return _visit.without_visitor(found)

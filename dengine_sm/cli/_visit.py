@@ -49,6 +49,7 @@ from dengine_sm.errors import (
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import stored_formats
+from dengine_sm.node._process_notes import with_local_checks
 from dengine_sm.plugins import GROUP
 
 
@@ -274,6 +275,15 @@ def of_copy(status: dict[str, Any], data: Location) -> dict[str, Any]:
         "running": is_directory and is_in_use(data.path),
         **{name: status[name] for name in kept if name in status},
     }
+
+
+def with_starting_nodes(machine: dict[str, Any], target: Target) -> dict[str, Any]:
+    """Add the progress of the processes on this computer that check a deploy and do not serve."""
+    if target.kind in (Kind.BACKUP, Kind.ARCHIVE):
+        return machine
+    is_directory = target.kind is Kind.DIRECTORY
+    path = target.location.path if is_directory else target.config().node.data_dir
+    return with_local_checks(machine, path)
 
 
 def without_visitor(status: dict[str, Any]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import json
 import os
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from dengine_sm._base.forks import uninherited
 from dengine_sm._base.platform import lock
 
 _FOLDER, _REPLICA, _CHECK = ".connect", "replica-", "check-"
+_KEY = "deploy_progress"
 
 
 class LockedFile(io.FileIO):
@@ -90,9 +92,21 @@ def replica_warnings(data_dir: Path) -> list[str]:
     return _notes(data_dir, _REPLICA)
 
 
-def check_notes(data_dir: Path) -> list[dict[str, Any]]:
-    """Return the progress of the live processes that check a deploy."""
-    return [*map(json.loads, _notes(data_dir, _CHECK))]
+def with_live_checks(machine: Mapping[str, Any], nodes: Collection[str]) -> dict[str, Any]:
+    """Return the status of a `Machine` without the progress of nodes that have stopped."""
+    return _with_checks(machine, [one for one in machine.get(_KEY, ()) if one["node"] in nodes])
+
+
+def with_local_checks(machine: Mapping[str, Any], data_dir: Path) -> dict[str, Any]:
+    """Return the status of a `Machine` with the progress of the processes of a directory."""
+    known, notes = machine.get(_KEY, []), map(json.loads, _notes(data_dir, _CHECK))
+    shown = {one.get("process") for one in known}
+    return _with_checks(machine, [*known, *(one for one in notes if one["process"] not in shown)])
+
+
+def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any]:
+    others = {name: value for name, value in machine.items() if name != _KEY}
+    return others | {_KEY: checks} if checks else others
 
 
 def _notes(data_dir: Path, prefix: str) -> list[str]:

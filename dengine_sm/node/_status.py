@@ -17,7 +17,7 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsDivergence, SupportsSyncTimes
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
-from dengine_sm.node._process_notes import check_notes, replica_warnings
+from dengine_sm.node._process_notes import replica_warnings, with_live_checks, with_local_checks
 
 
 class _Counted:
@@ -143,15 +143,11 @@ class StatusMethods:
             )
         except DEngineError as exc:
             return {"error": str(exc)}
-        described, path = {**described}, self._core.directory.path
-        if checks := described.pop("deploy_progress", []):
-            live = await self._core.members()
-            checks = [one for one in checks if one["node"] in live]
-        notes = {
-            "deploy_progress": checks + check_notes(path),
-            "replica_warnings": replica_warnings(path),
-        }
-        return described | {name: found for name, found in notes.items() if found}
+        path = self._core.directory.path
+        live = await self._core.members() if "deploy_progress" in described else ()
+        described = with_local_checks(with_live_checks(described, live), path)
+        warnings = replica_warnings(path)
+        return {**described, "replica_warnings": warnings} if warnings else described
 
     async def wait_ready(self) -> None:
         """Return when a command that is proposed now can be committed and applied.

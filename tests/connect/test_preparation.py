@@ -13,6 +13,7 @@ from application.test_index_builds import FILL, UNIQUE, gate
 from connect.hosts import hosting
 from connect.test_deploying import do, show
 from connect.test_urls import url
+from support.cli import cli
 from support.polling import until
 from support.site import site, version_2
 
@@ -194,3 +195,15 @@ def test_the_copy_of_a_directory_that_was_replaced_is_not_used(
 
     call.result()
     assert show(new, "[*self.users]") == "[70]"
+
+
+def test_the_status_shows_the_progress_of_a_start_without_a_service(
+    place, worker, service, gate, later
+):
+    service.close()
+    opening = later(worker(site(UNIQUE), host=True).open)
+
+    until(lambda: "has checked 10 of 50 rows" in cli("status", "--target", place[0]).output)
+    gate.is_open.set()
+    opening.result()
+    assert "deploy_progress" not in cli("status", "--target", place[0]).output
