@@ -183,10 +183,11 @@ async def test_a_read_finds_damage_before_the_scrub(data, damage, scrub_may_begi
 
 
 @pytest.mark.parametrize("damage", [flip_a_value, lose_a_row, miscount_free_pages])
-async def test_an_idle_node_repairs_what_the_scrub_finds(data, damage):
+async def test_an_idle_node_repairs_what_the_scrub_finds(data, damage, scrub_may_begin):
     as_by_the_disk(damage, data)
 
     async with node_on(data, "sqlite") as node:
+        scrub_may_begin.set()
         await until_async(lambda: not (data / "state-1").exists())
         await require_all_values(node)
 
