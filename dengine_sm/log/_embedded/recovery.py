@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import re
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -65,10 +66,10 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
     if not paths:
         raise _lost(directory, "the commit log is missing")
     segments = [read_header(path) for path in paths]
-    checked = len(segments)
+    checked, buffer = len(segments), bytearray()
     while checked and least_bytes > 0:
         checked -= 1
-        _read_frames(segments[checked])
+        _read_frames(segments[checked], buffer)
         least_bytes -= segments[checked].end
     for at, (segment, following) in enumerate(pairwise(segments)):
         if at < checked:
@@ -87,8 +88,12 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
     return segments, _unfinished_bytes(newest)
 
 
-def _read_frames(segment: Segment) -> None:
-    for offset, count, payload in frames_in(segment.path.read_bytes(), segment, HEADER.size):
+def _read_frames(segment: Segment, buffer: bytearray) -> None:
+    # Files share the buffer: new memory for each takes longer than reading and checking it.
+    with segment.path.open("rb") as file:
+        buffer += bytes(max(0, os.fstat(file.fileno()).st_size - len(buffer)))
+        data = memoryview(buffer)[: file.readinto(buffer)]
+    for offset, count, payload in frames_in(data, segment, HEADER.size):
         segment.note_frame(offset, offset + FRAME.size + len(payload), count)
         if count:
             last = payload
@@ -110,7 +115,7 @@ def check_skipped(segment: Segment) -> None:
     """Check a file that the start has not read; raise `DataLossError` for damage."""
     found = read_header(segment.path)
     with storage_errors(segment.path, "read"):
-        _read_frames(found)
+        _read_frames(found, bytearray())
     _check_end(found, segment.last_id)
 
 

@@ -274,7 +274,9 @@ def pack_frame(segment: Segment, offset: int, count: int, payload: bytes | memor
     return FRAME.pack(len(payload), count, crc) + payload
 
 
-def frames_in(data: bytes, segment: Segment, offset: int, base: int = 0) -> Iterator[Frame]:
+def frames_in(
+    data: bytes | memoryview, segment: Segment, offset: int, base: int = 0
+) -> Iterator[Frame]:
     """Yield each frame from an offset on, up to the first that is not valid.
 
     `base` is the offset in the file at which the data begins.
