@@ -174,6 +174,7 @@ class Dispatcher(LoopThread):
         """Let the calls under way finish; then close the router, and end the thread."""
         self._is_closing, end_s = True, time.monotonic() + FINISH_S
         try:
+            self.call_soon(self.router.prepare_close)
             while self._is_busy() and time.monotonic() < end_s:
                 time.sleep(0.002)
             if self.local is not None:

@@ -144,8 +144,7 @@ class Hosting:
         """Only the background thread replaces this value, so any thread may read it."""
         self.node: Node | None = None
         """The node, while this process hosts it."""
-        self.has_plugin_open = False
-        """Whether a storage library has files open, which it cannot open again after a fork."""
+        self._node_has_plugin = False
         self.obstacle = "the node is starting"
         """The reason why there is no host to call."""
         self.changed = asyncio.Event()
@@ -205,8 +204,14 @@ class Hosting:
                 if self._attempt is not None:
                     await self._attempt
             finally:
-                self._end_preparation()
+                self.end_preparation()
                 self.membership.leave()
+
+    @property
+    def has_plugin_open(self) -> bool:
+        """Whether a storage library has files open, which it cannot open again after a fork."""
+        preparation = self._preparation
+        return self._node_has_plugin or (preparation is not None and preparation.has_plugin_open)
 
     @property
     def other_host(self) -> CodeFingerprint | None:
@@ -269,7 +274,7 @@ class Hosting:
         """Let calls raise the error of a start; return the pause before the next attempt."""
         if str(error) != str(self.own.failure):  # log each failure once, not each attempt
             logger.error("%s: cannot host the node: %s", self.directory.path, error)
-        self._end_preparation()
+        self.end_preparation()
         self.report(Failed(error))
         if is_lasting := self._is_lasting(error):
             self._gave_up_ms = self.clock.boot_ms()
@@ -448,7 +453,7 @@ class Hosting:
         self._is_outdated = is_custom and host.version > self.machine.version
         self._met, action = host, self.report(HostMet(host))
         if action is not Action.CHALLENGE:
-            self._end_preparation()
+            self.end_preparation()
         if action is Action.FOLLOW:
             self._offer_retention()
             if self.forwards_queries:  # a watch, or a query under way, moves to this host unasked
@@ -472,7 +477,6 @@ class Hosting:
             return True
         preparation.begin(self._limits, self._on_prepared)
         if preparation.is_running:
-            self.has_plugin_open = ON in stored_by(self.directory.path)
             self.obstacle = "this process checks its deploy, while the earlier code serves"
         else:
             self.obstacle = "another process checks a deploy, while the earlier code serves"
@@ -484,26 +488,22 @@ class Hosting:
         return cast("Limits", sample.state.limits)
 
     def _on_prepared(self) -> None:
-        self.has_plugin_open = False
         if self._preparation and (refusal := self._preparation.refusal):
             self._fail(refusal)
         self._hang_up()
 
     def _head_start(self) -> HeadStart | None:
-        return self._preparation.head_start() if self._preparation else None
+        """Return what the preparation has worked out, or else what a local query has."""
+        prepared = self._preparation.head_start() if self._preparation else None
+        self.end_preparation()
+        if prepared is not None or self.reader is None or self.reader.state is None:
+            return prepared
+        return HeadStart.of_queries(self.reader.state)
 
-    def _awaits_preparation(self) -> bool:
-        """Tell whether a preparation is under way, here or in another process, and no host."""
-        if (preparation := self._preparation) is None or preparation.is_done:
-            return False
-        if not self.membership.has_other_schema():  # so no other host will come
-            preparation.stop_following()
-        return preparation.is_running or not preparation.take_turn()
-
-    def _end_preparation(self) -> None:
+    def end_preparation(self) -> None:
+        """Abandon the check of this process's deploy, until it meets a host again."""
         preparation, self._preparation = self._preparation, None
         if preparation is not None:
-            self.has_plugin_open &= not preparation.is_running
             preparation.end()
 
     # This process is the host
@@ -525,11 +525,10 @@ class Hosting:
                 "had the storage open. Close the connection before forking"
             )
             return False
-        if self._awaits_preparation():
+        if self._preparation and self._preparation.is_worth_waiting_for():
             return False
         async with AsyncExitStack() as stack:
             node = await self._start(stack)
-            self._end_preparation()
             if not self._leave.is_set():
                 self.node, self._own_sockets = node, self._sockets()
                 self._schedule(_CHECK_SOCKETS_MS)
@@ -590,7 +589,7 @@ class Hosting:
         stack.push_async_callback(self._stop, node, servers)
         # Set this before the start, because another thread may fork while the storage opens.
         source = core_of(node).source
-        self.has_plugin_open = ON in source.name or (
+        self._node_has_plugin = ON in source.name or (
             isinstance(self.machine, CustomMachine) and source.survives is not Survives.NOTHING
         )
         self.report(Happened.NODE_STARTING)
@@ -659,7 +658,7 @@ class Hosting:
         # Both stop together: the port must be free before the lock is, and the servers' watches
         # end only when the node stops.
         await asyncio.gather(*(server.stop(grace_s=0.5) for server in servers), node.stop())
-        self.has_plugin_open = False
+        self._node_has_plugin = False
 
     def _new_peer(self) -> asyncio.Protocol:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(MOST_BYTES), self._greet)

@@ -118,6 +118,8 @@ class LocalReader:
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
         """The node's application or the shared reader in use, and what returns the state."""
         self.shared: SharedRows | None = None
+        self.state: ReadableState | None = None
+        """That of the last query."""
         self._has_shared = False
         self.running: dict[object, None] = {}
         """The ids of the threads that run a query, and a token for each async query."""
@@ -166,7 +168,8 @@ class LocalReader:
                     if source is None or (own and own is not source[0]):
                         self._open(own)
                         continue
-                    return query(source[1]())
+                    self.state = state = source[1]()
+                    return query(state)
                 except Exception as exc:
                     raise_interruption(exc)
                     attempts -= 1
@@ -341,7 +344,7 @@ class LocalReader:
     def release(self) -> None:
         """Let go of the state; the next query opens it again."""
         with self._lock:
-            shared, self.shared, self._source = self.shared, None, None
+            shared, self.shared, self._source, self.state = self.shared, None, None, None
             if shared is not None:
                 shared.close()
 

@@ -32,14 +32,14 @@ from dengine_sm.application._internal import (
     rounds,
 )
 from dengine_sm.application.failures import ConversionFailed, SchemaError
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._process_notes import CheckNote, LockedFile
 
 if TYPE_CHECKING:
     from dengine_sm._connect.host import Hosting
 
-_FOLLOW_S = 0.1
+_FOLLOW_S, _SILENT_S = 0.1, 5.0
 _ANSWER_S = 60.0
 """For an answer of the host, which may be a copy of all rows."""
 
@@ -63,7 +63,7 @@ class Preparation:
         self._task: asyncio.Task[None] | None = None
         self._head_start: HeadStart | None = None
         self._progress = CheckProgress()
-        self._has_ended = False
+        self._has_ended = self._is_scanning = False
         self.refusal: Exception | None = None
         """Why the code cannot be deployed."""
         self.is_done = False
@@ -73,22 +73,42 @@ class Preparation:
         """Whether this process is reading the state or checking it."""
         return self._task is not None and not self.is_done
 
-    def take_turn(self) -> bool:
-        """Take the lock, unless another process has it. Without the file, there are no turns."""
+    @property
+    def has_plugin_open(self) -> bool:
+        """Whether its own reader may have files of a storage library open."""
+        return self._reader is not None and self._reader.has_plugin_open
+
+    def _take_turn(self) -> bool:
+        """Take the lock; False if another process has it, and shows that it is not suspended."""
         if self._lock is None:
             with suppress(OSError):
                 file = uninherited(lambda: LockedFile(self._path, "a"))
                 try:
                     lock(file.fileno(), is_shared=False)
                 except BlockingIOError:
-                    file.close()
-                    return False
+                    if abs(time.time() - os.fstat(file.fileno()).st_mtime) < _SILENT_S:
+                        file.close()
+                        return False
                 self._lock = file
+                self._keep_turn()
         return True
+
+    def _keep_turn(self) -> None:
+        if self._lock is not None:
+            with suppress(OSError):
+                os.utime(self._lock.fileno())
+
+    def is_worth_waiting_for(self) -> bool:
+        """Tell whether a check goes on, here or in another process, although there is no host."""
+        if self._task is None:
+            return not self._take_turn()
+        self._stop_following()
+        # The connection's reader may wait for a host, but not while it scans the rows.
+        return not self.is_done and (self._reader is not None or self._is_scanning)
 
     def begin(self, limits: Callable[[], Limits], on_done: Callable[[], None]) -> None:
         """Begin in the background, unless that has happened, or it is another process's turn."""
-        if self._task is None and self.take_turn():
+        if self._task is None and self._take_turn():
             self._task = asyncio.create_task(self._run(limits, on_done))
 
     async def _run(self, limits: Callable[[], Limits], on_done: Callable[[], None]) -> None:
@@ -100,11 +120,15 @@ class Preparation:
             try:
                 while not (await asyncio.wait([work], timeout=SHOW_S))[0]:
                     note.show(self._progress.latest)
+                    self._keep_turn()
             finally:
                 work.cancel()
             work.result()
         except Exception as exc:  # the node then starts without it, and names any lasting cause
-            logger.debug("%s: the takeover is not prepared: %r", directory.path, exc)
+            if self._head_start is None:
+                is_usual = isinstance(exc, NotLocalError | ClientError)
+                text = "%s: the deploy is checked only after the takeover: %r"
+                logger.log(logging.INFO if is_usual else logging.WARNING, text, directory.path, exc)
         finally:
             note.clear()
         self.is_done, self._reader = True, None
@@ -128,11 +152,16 @@ class Preparation:
 
     def _check(self, reader: LocalReader, head_start: HeadStart) -> None:
         def check(copy: ReadableState) -> None:
+            if self._has_ended:
+                return
             following.start()
             try:
                 head_start.check(copy, self._hosting.declarations(), self._report)
+                self._head_start = head_start
             except (SchemaError, ConversionFailed) as exc:
                 self.refusal = exc
+            finally:
+                self._is_scanning = False
 
         following, is_own = _Following(reader), reader is not self._hosting.reader
         try:
@@ -140,9 +169,8 @@ class Preparation:
                 reader.run(check, since_s=time.monotonic())
                 if self.refusal is not None or self._has_ended:
                     return
-                self._head_start = head_start
         finally:
-            self.stop_following()
+            self._stop_following()
             following.stop()
             if is_own:
                 reader.close()
@@ -150,9 +178,10 @@ class Preparation:
     def _report(self, field: str, checked: int, rows: int) -> None:
         if self._has_ended:
             raise asyncio.CancelledError
+        self._is_scanning = True
         self._progress(field, checked, rows)
 
-    def stop_following(self) -> None:
+    def _stop_following(self) -> None:
         """End with the present round, and wait for no host."""
         if self._reader is not None:
             self._reader.stop_waiting()
@@ -167,7 +196,7 @@ class Preparation:
     def end(self) -> None:
         """Abandon the work, or free its result, and let another process prepare."""
         self._has_ended, self._head_start = True, None
-        self.stop_following()
+        self._stop_following()
         if self._task is not None:
             self._task.cancel()
         if self._lock is not None:

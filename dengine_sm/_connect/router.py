@@ -68,6 +68,11 @@ class Router:
             self._hosting_task = asyncio.create_task(self.hosting.run())
             self._reporting = asyncio.create_task(self.local_queries.run())
 
+    def prepare_close(self) -> None:
+        """Abandon the check of a deploy, unless a call waits for it."""
+        if self.hosting is not None and not self._calls:
+            self.hosting.end_preparation()
+
     async def close(self) -> None:
         """Let the calls finish that are under way, and hand the node over."""
         self._is_closing = True
@@ -106,6 +111,9 @@ class Router:
         """Ask the node for a scrape or a health check, which cannot wait as long as a call."""
         try:
             async with asyncio.timeout(timeout_s):
+                if self.hosting and self.hosting.other_host and not self.hosting.own.host:
+                    with suppress(ClientError):  # the host serves while this process checks
+                        return await ask()
                 return await self._retry(lambda _: ask())
         except TimeoutError:
             raise too_late(timeout_s, False) from None

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from typing import Protocol
 
 from dengine_sm.contract import Entry, LogId, StateMachine
 from dengine_sm.log.contract import CommitLog, Committed, PurgedError
+
+_READ_S = 30.0
+"""A shared log that has lost entries would be followed for ever."""
 
 
 class HeadStart(Protocol):
@@ -20,6 +24,10 @@ class HeadStart(Protocol):
     @property
     def check_reaches(self) -> int | None:
         """The index up to which the check knows the changed rows; None if there is no check."""
+
+    @property
+    def is_confirmed(self) -> bool:
+        """False until `note` has met the entry that the check was made at."""
 
     def fill(self, machine: StateMachine) -> bool:
         """Move the copy into an empty machine, if that keeps its rows in memory too."""
@@ -44,12 +52,14 @@ async def continue_check(head_start: HeadStart, machine: StateMachine, log: Comm
     known, last = head_start.check_reaches, machine.last_applied().index
     if known is None:
         return
-    if known < last:
-        with suppress(PurgedError):
-            async with aclosing(log.follow(known + 1)) as items:
+    last = last if head_start.is_confirmed else max(last, known + 1)
+    if known < last and (log.is_shared or last <= log.last_log_id.index):
+        with suppress(PurgedError, TimeoutError):
+            async with asyncio.timeout(_READ_S), aclosing(log.follow(known + 1)) as items:
                 async for item in items:
                     if isinstance(item, Committed):
                         head_start.note(item.entries[: last + 1 - item.entries.first_index])
                         if item.entries.last_id.index >= last:
                             break
-    head_start.hand_check_to(machine)
+    if head_start.is_confirmed:
+        head_start.hand_check_to(machine)

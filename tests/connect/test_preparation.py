@@ -4,10 +4,13 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
+import attrs
 import pytest
 from application.test_index_builds import FILL, UNIQUE, gate
 from connect.hosts import hosting
@@ -20,6 +23,7 @@ from support.site import site, version_2
 from dengine_sm import ClientError, UniqueViolation, connect
 from dengine_sm._connect.preparation import Preparation
 from dengine_sm.application import SchemaError
+from dengine_sm.application._deploy import dry_run
 from dengine_sm.node import _lifecycle
 
 pytestmark = pytest.mark.slow
@@ -80,6 +84,7 @@ def test_the_service_commits_while_one_of_two_new_workers_builds(
     do(service, "self.users[3].name = 'ann'; del self.users[4]")
     assert show(workers[0], "self.users[3].name") == "'ann'"
     assert hosting(service).node is node
+    assert all(map(progress_of, workers))
     monkeypatch.delattr(_lifecycle, "begin_state")  # no state is loaded during the takeover
     gate.is_open.set()
 
@@ -124,9 +129,12 @@ def test_a_duplicate_from_during_the_build_leaves_the_service_alone(
     assert hosting(service).node is node
 
 
-def test_the_build_goes_on_when_the_service_stops(worker, service, gate, later):
-    new = worker(site(UNIQUE), host=True)
-    opening = later(new.open)
+@pytest.mark.parametrize("has_queried", [False, True])
+def test_the_build_goes_on_when_the_service_stops(worker, service, gate, later, has_queried):
+    new = worker(site(UNIQUE), host=None if has_queried else True)
+    if has_queried:
+        show(new, "0")
+    opening = later(do, new, "pass") if has_queried else later(new.open)
     assert gate.is_reached.wait(30)
     do(service, "self.users[3].name = 'ann'")
     service.close()
@@ -207,3 +215,43 @@ def test_the_status_shows_the_progress_of_a_start_without_a_service(
     gate.is_open.set()
     opening.result()
     assert "deploy_progress" not in cli("status", "--target", place[0]).output
+
+
+def test_the_check_in_open_is_used_when_the_service_stops_first(worker, service, monkeypatch):
+    (new := worker(site(UNIQUE))).open()
+    monkeypatch.delattr(dry_run._Scan, "check_all")
+    do(service, "self.users[3].name = 'ann'")
+    service.close()
+    do(new, "pass")
+
+    assert show(new, ANN) == "[3]"
+
+
+@pytest.mark.parametrize("place", ["directory file"], indirect=True)
+def test_the_check_in_open_is_not_used_for_another_log(place, worker, service, tmp_path):
+    with connect(old := site(), tmp_path / "other") as other:
+        other.execute(old.do, FILL.replace("[n]", "[n + 100]"))
+        for _ in range(5):
+            other.execute(old.do, "pass")
+    (new := worker(site(UNIQUE))).open()
+    own = hosting(new)
+    own.own = attrs.evolve(own.own, may_host=False)  # until the directory is replaced
+    service.close()
+    shutil.move(place[0], tmp_path / "away")
+    shutil.move(tmp_path / "other", place[0].rstrip("/"))
+    until(lambda: own.own.host is None and "cannot" in own.obstacle)
+    own.own = attrs.evolve(own.own, may_host=True)
+    do(new, "pass")
+
+    assert show(new, "[*self.users.index('name').find('user 3').keys()]") == "[103]"
+
+
+@pytest.mark.parametrize("place", ["directory file"], indirect=True)
+def test_a_suspended_check_holds_up_no_other_worker(worker, service):
+    with open(hosting(service).directory.socket.parent / "preparing", "w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        os.utime(file.name, (0, 0))
+
+        do(new := worker(site(UNIQUE)), "self.users[3].name = 'ann'")
+
+    assert show(new, ANN) == "[3]"

@@ -77,7 +77,9 @@ class Rehearsal:
         self._backlog = 0
         """About how many keys are noted."""
         self._written: deque[tuple[int, int, list[bytes]]] = deque()
-        self._index = -1
+        self.checked: Progress | None = None
+        """The position of the last rows."""
+        self.has_converted = False
         self._scans: dict[str, _Scan] = {}
         self._last: tuple[Target, Changes] | None = None
 
@@ -93,9 +95,9 @@ class Rehearsal:
     @property
     def known_index(self) -> int | None:
         """The index of the last entry that it has checked or was told of; None before a check."""
-        if self._index < 0:
+        if self.checked is None:
             return None
-        return max(self._index, self._written[-1][1]) if self._written else self._index
+        return max(self.checked.index, self._written[-1][1] if self._written else 0)
 
     def changes(self, rows: Rows, target: Target, report: Report = lambda *_: None) -> Changes:
         """Return the rows that deploy the program; the caller must not change them.
@@ -122,8 +124,9 @@ class Rehearsal:
 
     def _written_until(self, rows: Rows) -> set[bytes] | None:
         """Return the keys that have changed since the last rows; None if they are not all known."""
-        index, keys = Progress.unpack(rows.get(STATE)).index, set[bytes]()
-        reached, self._index, self._backlog = self._index, index, 0
+        reached, keys = self.checked.index if self.checked else -1, set[bytes]()
+        self.checked, self._backlog = Progress.unpack(rows.get(STATE)), 0
+        index = self.checked.index
         while self._written and self._written[0][1] <= index:
             after, last, noted = self._written.popleft()
             if after <= reached < last:
@@ -146,6 +149,7 @@ class Rehearsal:
             migration.unready_indexes(rows),
         )
         converted = {name for cls in outline.versions for name in cls.converters}
+        self.has_converted |= bool(converted)
         scans = {}
         for name, field in binding.cls.fields.items():
             if field.stored_as in unready or (field.has_keys and name in converted):
@@ -227,10 +231,11 @@ class _Scan:
             if self._prefix and key.startswith(self._prefix):
                 for found in results:
                     found.pop(key, None)
-                for build in self._builds.values():
-                    build.put(key, ())
                 if row := self._rows.get(key):
                     self._check(key, row)
+                if not row or key in self.unconverted:
+                    for build in self._builds.values():
+                        build.put(key, ())
 
     def _check(self, key: bytes, row: bytes) -> None:
         held, column = self._held, self._held._values
@@ -255,6 +260,7 @@ class _Scan:
                     build.put(key, tuple(held._entry_of(index, one, sort) for one in values))
                 except (TypeError, ValueError) as exc:
                     self._unindexed[key] = self._misfit(row, index, str(exc))
+                    build.put(key, ())
                     continue
                 for value, is_unique in values.items():
                     if not is_unique:

@@ -12,6 +12,7 @@ from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Declarations, Outline, Target
 from dengine_sm.application._runtime import effects
+from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.contract import Entry, LogId
@@ -30,6 +31,19 @@ class HeadStart:
     def __init__(self, newest: MachineClass, limits: Limits) -> None:
         self._newest, self._rehearsal = newest, Rehearsal(newest, limits)
         self._copy: ReadableState | None = None
+        self._unconfirmed: Progress | None = None
+        """The position of a check, while the node's log may be another one than its copy had."""
+
+    @classmethod
+    def of_queries(cls, copy: ReadableState) -> HeadStart | None:
+        """Return the check that queries have made on a copy; it may be from long ago."""
+        rehearsal = copy.rehearsal
+        # Queries know no limits, which only a conversion can exceed.
+        if rehearsal is None or rehearsal.checked is None or rehearsal.has_converted:
+            return None
+        head_start = cls(copy.newest, copy.limits)
+        head_start._rehearsal, head_start._unconfirmed = rehearsal, rehearsal.checked
+        return head_start
 
     def check(self, copy: ReadableState, declared: Declarations, report: Report) -> None:
         """Check the deploy on the present rows; a later call checks only those that have changed.
@@ -43,8 +57,7 @@ class HeadStart:
             of_peers = schema_agreement.indexes_of(schema_agreement.offers(rows).values())
             target = Target(self._newest.version, declared | of_peers)
             outline = Outline(copy.bind(rows), target)
-        # A query may have done the work. It knows no limits, which only a conversion can exceed.
-        if copy.rehearsal is not None and not outline.versions:
+        if copy.rehearsal is not None and not outline.versions:  # see `of_queries`
             self._rehearsal = copy.rehearsal
         if outline.checks_rows:
             copy.keep_rehearsal(self._rehearsal)
@@ -60,7 +73,12 @@ class HeadStart:
     @property
     def check_reaches(self) -> int | None:
         """The index up to which the check knows the changed rows; None if there is no check."""
-        return self._rehearsal.known_index
+        return self._unconfirmed.index - 1 if self._unconfirmed else self._rehearsal.known_index
+
+    @property
+    def is_confirmed(self) -> bool:
+        """False until `note` has met the entry that the check was made at."""
+        return self._unconfirmed is None
 
     def fill(self, machine: Any) -> bool:
         """Move the copy into an empty machine, if that keeps its rows in memory too."""
@@ -75,6 +93,14 @@ class HeadStart:
     def note(self, entries: Sequence[Entry]) -> None:
         """Tell the check of entries that a stored state has, and the copy did not have."""
         for entry in entries:
+            stamp = entry.term, entry.index, entry.time_ms, entry.elapsed_ms
+            if (at := self._unconfirmed) and stamp == (
+                at.term,
+                at.index,
+                at.time_ms,
+                at.elapsed_ms,
+            ):
+                self._unconfirmed = None
             if (keys := effects.keys_in(entry.data)) is not None:
                 self._rehearsal.note(entry.index - 1, entry.index, keys)
 

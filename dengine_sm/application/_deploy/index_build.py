@@ -38,7 +38,7 @@ class IndexBuild:
 
     def put(self, key: bytes, entries: tuple[bytes, ...]) -> None:
         """Set the entries of a row."""
-        if self._tree is not None:
+        if self._tree is not None and entries != self._entries.get(key, ()):
             for entry in self._entries.pop(key, ()):
                 self._tree.erase(entry)  # a purge may come before the deploy
             if entries:
