@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 SURVIVORS = Path(__file__).with_name("survivors.toml")
 SOURCES = {
     "lmdb": ["__init__.py", "_long_keys.py"],
-    "sqlite": ["__init__.py"],
+    "sqlite": ["__init__.py", "_stamp.py"],
     "rocksdb": ["__init__.py", "on_python_rocksdb.py"],
 }
 if sys.version_info >= (3, 13):

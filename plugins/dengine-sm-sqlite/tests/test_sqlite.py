@@ -5,6 +5,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -89,12 +90,13 @@ def test_an_sqlite_that_is_too_old_is_named(tmp_path: Path, monkeypatch) -> None
 def test_checkpoint_bytes_bounds_the_log(tmp_path: Path) -> None:
     engine = SQLiteEngine(tmp_path, SQLiteOptions(checkpoint_bytes=64 << 10))
     engine.open()
+    sizes = []
     for key, value in ROWS.items():
         engine.write({key: value})
-    size = (tmp_path / "state.sqlite-wal").stat().st_size
+        sizes.append((tmp_path / "state.sqlite-wal").stat().st_size)
     engine.close()
 
-    assert size < 128 << 10
+    assert 64 << 10 < max(sizes) < 128 << 10
 
 
 @pytest.fixture
@@ -115,8 +117,19 @@ def test_a_full_database_is_not_taken_for_damage(engine: SQLiteEngine) -> None:
     assert raised.value.errno == errno.ENOSPC
 
 
+def test_a_write_that_fails_halfway_changes_no_row(engine: SQLiteEngine) -> None:
+    engine._writer.execute("PRAGMA max_page_count = 1")
+
+    with pytest.raises(OSError, match="full"):
+        engine.write({b"000": b"later", b"large": bytes(100_000)})
+
+    assert engine.get(b"000") == ROWS[b"000"]
+
+
 def test_cache_bytes_reaches_sqlite(engine: SQLiteEngine) -> None:
-    assert engine._writer.execute("PRAGMA cache_size").fetchone() == (-1024,)
+    with closing(engine.view()) as view:
+        for connection in (engine._writer, view._connection):
+            assert connection.execute("PRAGMA cache_size").fetchone() == (-1024,)
 
 
 def test_a_view_is_pinned_before_its_first_read(engine: SQLiteEngine) -> None:
@@ -146,6 +159,35 @@ def test_reads_reuse_one_connection_until_close(engine: SQLiteEngine) -> None:
 
     with pytest.raises(sqlite3.ProgrammingError, match="closed"):
         connection.execute("SELECT 1")
+
+
+def test_another_thread_reads_through_the_same_connection(engine: SQLiteEngine) -> None:
+    engine.get(b"000")
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(engine.get, b"000").result() == ROWS[b"000"]
+
+
+def test_an_open_view_keeps_no_idle_connection_from_closing(engine: SQLiteEngine) -> None:
+    reader = engine.open_shared_reader()
+    with closing(reader.view()) as view:
+        reader.get(b"000")
+        connection = reader._idle[0].connection
+
+        reader.close()
+
+        assert view.get(b"000") == ROWS[b"000"]
+        with pytest.raises(sqlite3.ProgrammingError, match="closed"):
+            connection.execute("SELECT 1")
+
+
+def test_a_closed_engine_leaves_no_open_file_and_no_log(tmp_path: Path) -> None:
+    with closing(SQLiteEngine(tmp_path)) as engine:
+        engine.open()
+        engine.get(b"000")
+
+    assert open_files(tmp_path) == []
+    assert not (tmp_path / "state.sqlite-wal").exists()
 
 
 def test_a_file_cut_within_its_last_page_is_refused_and_closed(tmp_path: Path) -> None:
@@ -191,13 +233,18 @@ def test_a_reader_that_leaves_during_close_costs_no_log(tmp_path: Path, monkeypa
         assert reopened.get(b"000") == ROWS[b"000"]
 
 
+def test_a_shared_reader_sees_all_rows_of_an_interrupted_checkpoint(killed: Path) -> None:
+    with closing(SQLiteEngine(killed).open_shared_reader()) as reader:
+        assert {key: reader.get(key) for key in ROWS} == ROWS
+
+
 def test_a_shared_reader_needs_the_log_of_an_interrupted_checkpoint(killed: Path) -> None:
     (killed / "state.sqlite-wal").unlink()
 
-    with pytest.raises((CorruptionError, sqlite3.DatabaseError)):
+    with pytest.raises((CorruptionError, sqlite3.DatabaseError)) as raised:
         SQLiteEngine(killed).open_shared_reader()
 
-    assert open_files(killed) == []
+    assert open_files(killed) == [], raised  # even while the traceback refers to the reader
 
 
 def test_a_long_view_costs_one_wait_for_each_doubling_of_the_log(tmp_path: Path) -> None:
@@ -209,6 +256,22 @@ def test_a_long_view_costs_one_wait_for_each_doubling_of_the_log(tmp_path: Path)
             engine.write({b"key": os.urandom(10_000)})
 
     assert statements.count("PRAGMA wal_checkpoint(RESTART)") == 2
+
+
+def test_only_the_wait_for_views_is_short(tmp_path: Path, monkeypatch) -> None:
+    def wait_ms() -> int:
+        return engine._writer.execute("PRAGMA busy_timeout").fetchone()[0]
+
+    engine, waits = SQLiteEngine(tmp_path, SQLiteOptions(checkpoint_bytes=64 << 10)), []
+    engine.open()
+    engine.write({b"large": bytes(300 << 10)})
+    copy_log = engine._copy_log
+    monkeypatch.setattr(engine, "_copy_log", lambda *a: (waits.append(wait_ms()), copy_log(*a)))
+
+    with closing(engine):
+        engine.write({b"large": None})
+
+        assert (waits, wait_ms()) == ([50], 5000)
 
 
 def test_the_stamp_follows_checkpoints_and_hides_no_other_change(tmp_path: Path) -> None:
@@ -232,6 +295,34 @@ def test_the_stamp_follows_checkpoints_and_hides_no_other_change(tmp_path: Path)
         SQLiteEngine(tmp_path).open()  # as after a kill
     engine.close()
     assert not is_as_written()
+
+
+def test_a_close_without_a_checkpoint_hides_no_other_change(tmp_path: Path) -> None:
+    with closing(SQLiteEngine(tmp_path)) as engine:
+        engine.open()
+        os.utime(tmp_path / "state.sqlite", (1, 1))
+
+    assert not engine.is_as_written()
+
+
+def test_an_overlong_stamp_is_replaced(tmp_path: Path) -> None:
+    (tmp_path / "stamp").write_bytes(b"damage" * 20)
+
+    with closing(SQLiteEngine(tmp_path)) as engine:
+        engine.open()
+
+        assert engine.is_as_written()
+
+
+def test_a_check_of_pages_ends_early_at_a_close(engine: SQLiteEngine, monkeypatch) -> None:
+    def count_questions(is_closing: bool) -> int:
+        questions: list[None] = []
+        engine.check_pages(lambda: questions.append(None) or is_closing)
+        return len(questions)
+
+    monkeypatch.setattr("dengine_sm_sqlite._CHECK_STEPS", 100)
+
+    assert count_questions(is_closing=True) < count_questions(is_closing=False)
 
 
 def test_pages_are_checked_beside_the_writer_until_it_closes(tmp_path: Path, monkeypatch) -> None:
