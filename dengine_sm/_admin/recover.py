@@ -6,6 +6,7 @@ directory is moved aside, never deleted.
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import tempfile
@@ -26,7 +27,13 @@ from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageError
+from dengine_sm.errors import (
+    ConfigError,
+    CorruptionError,
+    DataLossError,
+    DEngineError,
+    StorageError,
+)
 from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_path
 from dengine_sm.log._embedded import check_log, create_log, read_sound, segment_paths
 from dengine_sm.log._version_entries import first_change
@@ -37,6 +44,8 @@ from dengine_sm.node._lifecycle import begin_state, check_formats, snapshot_into
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._versions import parts
 from dengine_sm.snapshots import SnapshotStore
+
+logger = logging.getLogger("dengine_sm.node")
 
 
 @attrs.frozen
@@ -218,11 +227,20 @@ async def _from_state(
     reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
     if reason is not None or (path := directory.state) is None:
         raise DataLossError(f"{directory.path}: the stored state cannot be used: {reason}")
-    if work is not directory and identity_of(path) is None:  # else the state is on a server
+    is_in_files = identity_of(path) is None  # else the state is on a server
+    if work is not directory and is_in_files:
         await in_thread(copy_files, path, work.path / path.name)
         path = work.path / path.name
-    machine = source.create(path)
-    await in_thread(machine.start)
+    try:
+        await in_thread((machine := source.create(path)).start)
+    except CorruptionError as exc:
+        if work is not directory or not is_in_files:
+            raise
+        # An engine may distrust files that were only touched. The survey has checked a copy, too.
+        logger.warning("checking a copy of the state, since it does not open: %s", exc)
+        (copy := await in_thread(directory.new_state, source.discard)).rmdir()
+        await in_thread(copy_files, path, copy)
+        await in_thread((machine := source.create(copy)).start)
     table, last = SessionTable(directory.sessions), machine.last_applied().index
     for block in read_sound(directory.log, table.index + 1) if table.is_used else ():
         if block.first_index <= table.index + 1 <= min(last, block.last_id.index):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import io
+import os
 import random
 import shutil
 import sqlite3
@@ -317,6 +318,21 @@ async def test_a_recovery_keeps_all_that_is_left(tmp_path: Path, from_state: boo
         shutil.rmtree(tmp_path / "snapshots")
 
     await go_on(NodeConfig(node=NodeSection(data_dir=tmp_path)), "sqlite", from_state=from_state)
+
+    async with node_on(tmp_path, "sqlite") as node:
+        await check(node, 200, "after the recovery")
+
+
+async def test_a_state_that_was_touched_after_a_kill_is_recovered(tmp_path: Path) -> None:
+    stamp = pytest.importorskip("dengine_sm_sqlite._stamp")
+    await fill(tmp_path, "sqlite")
+    [database] = tmp_path.glob("state-*/state.sqlite")
+    copied = int(database.with_name("checkpoint").read_text().split()[0])
+    stamp.Stamp(database).accept(copied)  # as a running engine has it
+    os.utime(database, (1, 1))
+    shutil.rmtree(tmp_path / "snapshots")
+
+    await go_on(NodeConfig(node=NodeSection(data_dir=tmp_path)), "sqlite", from_state=True)
 
     async with node_on(tmp_path, "sqlite") as node:
         await check(node, 200, "after the recovery")
