@@ -39,8 +39,7 @@ async def purge(node: Node) -> int:
     """
     await _flush_backup(node)
     await _erase_in_state(node)
-    async with core_of(node).excerpts.recording:  # one that is under way may have erased values
-        erased = (await node.propose(b"")).index
+    erased = (await node.propose(b"")).index
     await _flush_backup(node)  # ends a range here, so that a whole one can be deleted
     log = offered(core_of(node).log, SupportsLogStore)
     grouped = offered(log.store, SupportsGroupTrim) if log else None

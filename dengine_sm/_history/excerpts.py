@@ -21,6 +21,7 @@ from dengine_sm.storage._rows import SNAPSHOT_FILE, read_rows
 T = TypeVar("T")
 Excerpt = excerpts.Excerpt
 
+_MAGICS = excerpts.MAGIC, excerpts.KEY_MAGIC
 _SEARCHED_BYTES = 64 << 20
 """Of the log's end. Nodes record an excerpt more often, if they record any."""
 
@@ -52,9 +53,9 @@ def recorded_excerpt(source: Source) -> Excerpt | None:
     try:
         if not source.starts():
             return None
-        if (entry := _in_records(counted) if counted else _in_blocks(source)) is None:
+        entries = _in_records(counted) if counted else _in_blocks(source)
+        if (excerpt := excerpts.newest_among(entries)) is None:
             return None
-        excerpt = Excerpt.unpack(entry)
         excerpt.facts = facts = Facts(*excerpt.facts[: len(Facts._fields)])
         start = excerpt.progress.last_applied
         position = Position(*facts.position or ())
@@ -68,29 +69,29 @@ def recorded_excerpt(source: Source) -> Excerpt | None:
     return excerpt
 
 
-def _in_records(source: SupportsRecords) -> bytes | None:
+def _in_records(source: SupportsRecords) -> Iterator[bytes]:
     size_bytes = 0
     for entry in source.backwards():
-        if entry.startswith(excerpts.MAGIC):
-            return entry
+        yield entry
         if (size_bytes := size_bytes + len(entry)) > _SEARCHED_BYTES:
-            break
-    return None
+            return
 
 
-def _in_blocks(source: Source) -> bytes | None:
-    recent, found, size_bytes = offered(source, SupportsRecentStarts), None, 0
+def _in_blocks(source: Source) -> Iterator[bytes]:
+    """Yield the entries of excerpts at the log's end, the newest first."""
+    recent, size_bytes = offered(source, SupportsRecentStarts), 0
     end: LogId | None = None
     for start in recent.recent_starts() if recent else ():
+        found: list[bytes] = []
         for block in source.blocks(start):
             if end is not None and block.first_index > end.index:
                 break
             size_bytes += sum(map(len, block.payloads))
-            found = next((e for e in block.payloads[::-1] if e.startswith(excerpts.MAGIC)), found)
-        if found or size_bytes > _SEARCHED_BYTES:
-            break
+            found += [one for one in block.payloads if one.startswith(_MAGICS)]
+        yield from reversed(found)
+        if size_bytes > _SEARCHED_BYTES:
+            return
         end = start
-    return found
 
 
 def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt | None:

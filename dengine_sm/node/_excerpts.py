@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import attrs
 
@@ -40,7 +39,10 @@ class Facts(NamedTuple):
 class SupportsExcerpts(Protocol):
     """The state machine of a `Machine`."""
 
-    def pack_excerpt(self, facts: Facts) -> tuple[bytes, int] | None:
+    def new_excerpt_key(self) -> bytes | None:
+        """Return the entry that has to be applied before `pack_excerpt`; None to record nothing."""
+
+    def pack_excerpt(self, facts: Facts, key_entry: bytes) -> tuple[bytes, int] | None:
         """Return an entry that changes no state, and the number of rows in it; for any thread."""
 
 
@@ -59,8 +61,7 @@ class Excerpts:
         self._proposer, self._applier = proposer, applier
         self._positioned = offered(log, SupportsPosition)
         self._comparing = offered(log, SupportsDivergence)
-        self.recording = asyncio.Lock()
-        """Held from reading the rows until they are in the log."""
+        self._recording = asyncio.Lock()
         self._index: int | None = None
         """That of the last excerpt, or of the node's start; None if the node records none."""
         self._due_bytes = self._read_bytes = self._installed_bytes = 0
@@ -78,11 +79,11 @@ class Excerpts:
         """Append an excerpt if one is due. A failure only makes tools read more."""
         if self._index is None:
             return
-        async with self.recording:
+        async with self._recording:
             machine = offered(self._manager.machine, SupportsExcerpts) if self._is_due() else None
             if machine is not None and not self._manager.is_rebuilding:
                 try:
-                    await self._record(machine.pack_excerpt)
+                    await self._record(machine)
                 except DEngineError as exc:
                     logger.debug("no excerpt was recorded: %s", exc)
 
@@ -105,18 +106,18 @@ class Excerpts:
     def _present_divergence(self) -> str:
         return "" if self._comparing is None else self._comparing.divergence
 
-    async def _record(self, pack: Callable[[Facts], Any]) -> None:
-        shared, newest = self._positioned, self._snapshotter.newest
+    async def _record(self, machine: SupportsExcerpts) -> None:
+        if (key_entry := machine.new_excerpt_key()) is None:
+            return
+        shared, index = self._positioned, self._applier.applied.index
+        await self._proposer.propose(key_entry)
         position, read_bytes = (shared.position, shared.read_bytes) if shared else (None, 0)
         if position is not None:
             await self._applier.wait_applied(position.index)
         size_bytes = self._manager.state_bytes() or self._snapshotter.size_bytes
         counted = None if position is None else [*attrs.astuple(position)]
         facts = Facts(counted, size_bytes, self._present_divergence())
-        index = self._applier.applied.index
-        packed = await in_thread(pack, facts)
-        # A purge waits for the snapshots of each node, and no older rows may follow them.
-        if packed is None or self._snapshotter.newest is not newest:
+        if (packed := await in_thread(machine.pack_excerpt, facts, key_entry)) is None:
             return
         entry, rows = packed
         self._due_bytes = max(EVERY_BYTES, rows * _BYTES_PER_ROW, len(entry) * _BYTES_PER_BYTE)

@@ -2,8 +2,8 @@
 
 import json
 import random
+import threading
 import uuid
-import zlib
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -418,8 +418,10 @@ def test_a_recorded_excerpt_has_each_row_as_the_state_does_or_refuses_it(tmp_pat
 
 def recorded_in(path):
     source = InDirectory(Path(path))
-    entries = (one for block in source.blocks(source.starts()[0]) for one in block.payloads)
-    return [zlib.decompress(one[3:]) for one in entries if one.startswith(excerpt.MAGIC)]
+    entries = [one for block in source.blocks(source.starts()[0]) for one in block.payloads]
+    keys = [one for one in entries if one.startswith(excerpt.KEY_MAGIC)]
+    found = (excerpt.newest_among([one, *keys]) for one in entries)
+    return [b"".join(one._rows.values()) for one in found if one]
 
 
 @pytest.mark.parametrize("cause", ["small data", "no write", "many jobs"])
@@ -446,6 +448,28 @@ def test_a_purge_erases_the_old_excerpts_and_the_service_records_a_new_one():
         cli("purge", "--target", "data/", "--yes")
 
         assert not any(b"a secret" in one for one in until(lambda: recorded_in("data")))
+
+
+def test_an_excerpt_that_lands_after_a_purge_is_unreadable(monkeypatch):
+    pack, is_packed, is_purged = excerpt.pack, threading.Event(), threading.Event()
+
+    def stalled(rows, *more):
+        packed = pack(rows, *more)
+        if b"a secret" in rows.get(b"\2motto") and not is_packed.is_set():
+            is_packed.set()
+            assert is_purged.wait(30)
+        return packed
+
+    monkeypatch.setattr(excerpt, "pack", stalled)
+    with service("data/") as depot:
+        depot.execute(Calls.say, "a secret")
+        assert is_packed.wait(30)
+        depot.execute(Calls.say, "")
+        cli("purge", "--target", "data/", "--yes")
+        is_purged.set()
+
+    assert not any(b"a secret" in one for one in recorded_in("data"))
+    assert_same(STATUS, "data/", *WHOLE_STATE)
 
 
 @pytest.mark.parametrize("words", [TIMERS, ("plan",)])

@@ -1,18 +1,25 @@
 """An excerpt of a state: the schema, the size of each field, the tasks and the timers.
 
 It leaves out the items of the fields, so it stays small as the data grows. Effects keep it current
-like a whole state. A node records one in the log now and then, as an entry that every release
+like a whole state. A node records one in the log now and then, as two entries that every release
 rejects, so a tool reads only the end of the log:
 
-    MAGIC, zlib of CBOR [rows, [key of a value that was too long, ...], facts]
+    KEY_MAGIC, 32 random bytes
+    MAGIC, 8 bytes that name that key entry, and encrypted with it:
+        zlib of CBOR [rows, [key of a value that was too long, ...], facts]
 
 `rows` also has each absent row that the excerpt covers, as null. `facts` are the node's.
+
+A node may stall, and append its excerpt after a purge. So it reads the rows only once the key is in
+the log: if they have a value that a purge has erased since, that purge has erased the key too.
 """
 
 from __future__ import annotations
 
+import os
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
+from hashlib import sha256, shake_256
 from typing import Any
 
 from dengine_sm._base.codec import decode_any, encode
@@ -28,7 +35,8 @@ from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import DATA, STATE, Rows
 
-MAGIC = b"\xffX1"
+MAGIC, KEY_MAGIC = b"\xffX1", b"\xffK1"
+_HEAD_BYTES = len(MAGIC) + 8
 MOST_JOBS = 5000
 """With more tasks and timers, recording them would slow the service, so a node records nothing."""
 
@@ -74,15 +82,16 @@ class Excerpt:
         self._one_in = 1
 
     @classmethod
-    def unpack(cls, entry: bytes) -> Excerpt:
-        """Return the excerpt in a log entry.
+    def unpack(cls, entry: bytes, key_entry: bytes) -> Excerpt:
+        """Return the excerpt in two log entries.
 
         Raises:
             CorruptionError: it is something else.
         """
         excerpt = cls()
         try:
-            rows, too_long, excerpt.facts = decode_any(zlib.decompress(entry[len(MAGIC) :]))
+            plain = _with_keystream(entry[_HEAD_BYTES:], key_entry)
+            rows, too_long, excerpt.facts = decode_any(zlib.decompress(plain))
         except (zlib.error, ValueError, TypeError) as exc:
             raise CorruptionError(f"an excerpt in the log is not readable: {exc}") from exc
         excerpt._own = frozenset(key for key in rows if key in _OWN)
@@ -176,15 +185,24 @@ class _Noting:
         return self.read[key]
 
 
-def pack(state: Rows, facts: Any) -> tuple[bytes, int] | None:
-    """Return the log entry with the excerpt of a state, and the number of its rows.
-
-    Returns:
-        None, at little cost, while a large effect is incomplete or there are too many jobs.
-    """
+def _may_pack(state: Rows) -> bool:
     progress, jobs = Progress.unpack(state.get(STATE)), (layout.TIMERS, layout.CRASHED_TIMERS)
     count = sum(length_in(state.get(key)) for key in (*jobs, *_TABLES))
-    if not progress.base or progress.parts > 1 or count > MOST_JOBS:
+    return bool(progress.base) and progress.parts <= 1 and count <= MOST_JOBS
+
+
+def new_key_entry(state: Rows) -> bytes | None:
+    """Return a key; None while a large effect is incomplete or there are too many jobs."""
+    return KEY_MAGIC + os.urandom(32) if _may_pack(state) else None
+
+
+def pack(state: Rows, facts: Any, key_entry: bytes) -> tuple[bytes, int] | None:
+    """Return the excerpt of a state that has applied the key, and the number of its rows.
+
+    Returns:
+        None where `new_key_entry` would.
+    """
+    if not _may_pack(state):
         return None
     # Only point reads: the memory engine would sort all its keys for a scan.
     noting = _Noting(state)
@@ -204,4 +222,26 @@ def pack(state: Rows, facts: Any) -> tuple[bytes, int] | None:
         [*table.items()]
     too_long = [key for key in fields if len(noting.read[key] or b"") > _LONGEST_FIELD]
     read = {key: row for key, row in noting.read.items() if key not in too_long}
-    return MAGIC + zlib.compress(encode([read, too_long, facts]), 1), len(read)
+    plain = zlib.compress(encode([read, too_long, facts]), 1)
+    return _head_for(key_entry) + _with_keystream(plain, key_entry), len(read)
+
+
+def newest_among(entries: Iterable[bytes]) -> Excerpt | None:
+    """Return the first excerpt whose key follows it, given the entries from the newest back."""
+    by_head: dict[bytes, bytes] = {}
+    for entry in entries:
+        if entry.startswith(MAGIC):
+            by_head[entry[:_HEAD_BYTES]] = entry
+        elif entry.startswith(KEY_MAGIC) and (found := by_head.get(_head_for(entry))):
+            return Excerpt.unpack(found, entry)
+    return None
+
+
+def _head_for(key_entry: bytes) -> bytes:
+    return (MAGIC + sha256(key_entry).digest())[:_HEAD_BYTES]
+
+
+def _with_keystream(data: bytes, key_entry: bytes) -> bytes:
+    """Encrypt or decrypt; each key is used once."""
+    stream = shake_256(key_entry).digest(len(data))
+    return (int.from_bytes(data) ^ int.from_bytes(stream)).to_bytes(len(data))

@@ -336,10 +336,15 @@ class Application(MachineOnEngine):
 
     # Snapshots
 
-    def pack_excerpt(self, facts: Any) -> tuple[bytes, int] | None:
-        """Return what `excerpt.pack` does; None unless this node's process is the service."""
+    def new_excerpt_key(self) -> bytes | None:
+        """Return what `excerpt.new_key_entry` does; None unless this process is the service."""
         with self.state.pinned() as rows, self._storage.errors("read"):
-            return excerpt.pack(rows, facts) if self.state.runs_jobs else None
+            return excerpt.new_key_entry(rows) if self.state.runs_jobs else None
+
+    def pack_excerpt(self, facts: Any, key_entry: bytes) -> tuple[bytes, int] | None:
+        """Return what `excerpt.pack` does."""
+        with self.state.pinned() as rows, self._storage.errors("read"):
+            return excerpt.pack(rows, facts, key_entry)
 
     def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
         if (directory / SNAPSHOT_FILE).exists():
