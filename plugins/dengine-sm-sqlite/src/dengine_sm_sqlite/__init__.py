@@ -178,7 +178,8 @@ class SQLiteEngine(Engine):
 
     def is_as_written(self) -> bool:
         """Tell whether the database is as the latest checkpoint left it."""
-        return self._stamp.matches()
+        # A subclass may choose its directory only in `open`.
+        return hasattr(self, "_stamp") and self._stamp.matches()
 
     def open(self) -> None:
         """Connect, and check that the log and the pages are whole."""
