@@ -47,6 +47,8 @@ _OF_HTTP = {
 """For a proxy's own responses; others are UNKNOWN. Source: gRPC's http-grpc-status-mapping.md."""
 _SILENT_TICKS = 2
 """So many ticks without input mean that the server has sent nothing for at least a second."""
+_NAP_S = 10
+"""A silent connection without calls skips its ticks for so long, since each wakes the process."""
 
 
 def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
@@ -137,6 +139,7 @@ class ClientConnection(Connection[Response]):
         self._allowed = 100  # until the server says how many streams it takes
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._is_greeted = False
+        self._nap: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Open the conversation."""
@@ -147,10 +150,24 @@ class ClientConnection(Connection[Response]):
         """Do what is due every second."""
         if not self._transport.is_closing():
             super().tick()
-            self.loop.call_later(1.0, self.tick)
+            is_idle = not (self.streams or self.is_draining or self.is_closing or self.unsent_bytes)
+            if is_idle and _SILENT_TICKS <= self.silent_s < self.limits.idle_s - _NAP_S:
+                self._nap = self.loop.call_later(_NAP_S, self._end_nap)
+            else:
+                self.loop.call_later(1.0, self.tick)
+
+    def _end_nap(self) -> None:
+        self._nap = None
+        if self.silent_s:  # no input has come meanwhile
+            self.silent_s += _NAP_S - 1
+        self.tick()
 
     async def open(self, headers: bytes, message: bytes | None) -> ClientCall:
         """Start a call, with its only message if there is one."""
+        if self._nap is not None:
+            self._nap.cancel()
+            self._nap = None
+            self.loop.call_later(1.0, self.tick)
         while len(self.streams) >= self._allowed and not self.is_draining:
             waiter = self.loop.create_future()
             self._waiting.append(waiter)

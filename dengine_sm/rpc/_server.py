@@ -11,6 +11,7 @@ from typing import Self
 
 import attrs
 
+from dengine_sm._base.ticks import until_tick
 from dengine_sm.rpc._call import Call, Handler, Request, StreamHandler, parse_request
 from dengine_sm.rpc._connection import Connection
 from dengine_sm.rpc._frames import PREFACE, ErrorCode, FrameError
@@ -193,7 +194,7 @@ class Server:
                     await self._one_closed.wait()
 
     def _tick(self) -> None:
-        self._ticking = asyncio.get_running_loop().call_later(1.0, self._tick)
+        self._ticking = asyncio.get_running_loop().call_later(until_tick(1.0), self._tick)
         self.memory.offer()
         for connection in list(self.connections):
             connection.tick()

@@ -64,3 +64,18 @@ async def test_a_timeout_keeps_a_connection_that_answers():
             await channel.call("/t/wait", b"", 0.01)
 
         assert channel.is_connected
+
+
+async def test_an_idle_connection_skips_its_ticks_but_counts_the_time():
+    async with Server({"/t/echo": echo}) as server, Channel(server.address) as channel:
+        await channel.call("/t/echo", b"")
+        connection = channel._connection
+        connection.silent_s = 1
+        connection.tick()
+        connection._nap.cancel()
+        connection._end_nap()
+        assert connection.silent_s == 12
+
+        nap = connection._nap
+        assert await channel.call("/t/echo", b"again", 20) == b"again"
+        assert nap.cancelled()
