@@ -255,3 +255,15 @@ def test_a_suspended_check_holds_up_no_other_worker(worker, service):
         do(new := worker(site(UNIQUE)), "self.users[3].name = 'ann'")
 
     assert show(new, ANN) == "[3]"
+
+
+@pytest.mark.parametrize("place", ["directory file"], indirect=True)
+def test_an_open_script_keeps_its_index_for_the_next_workers(worker, service, monkeypatch):
+    do(script := worker(site(UNIQUE)), "pass")
+    monkeypatch.delattr(dry_run._Scan, "check_all")
+    do(service, "self.users[3].name = 'ann'")
+    service.close()
+    do(new := worker(site(UNIQUE)), "pass")
+    script.close()
+
+    assert show(new, ANN) == "[3]"
