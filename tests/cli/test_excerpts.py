@@ -339,6 +339,8 @@ def test_the_bytes_that_are_read_do_not_grow_with_the_data(url, monkeypatch):
         with service(url, 100_000) as depot:
             for number in range(first, stop, 100):
                 depot.execute(Calls.store, number, 100)
+        with service(url, 100_000) as depot:  # so that no write comes during the last excerpt
+            depot.execute(Calls.store, 0, 1)
         return bytes_read()
 
     grow(0, 1000)
