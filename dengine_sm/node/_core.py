@@ -518,6 +518,7 @@ class NodeCore:
         await self.shipper.close()  # first: it reads the log, and may need a snapshot
         await self.snapshotter.close()
         applying, self._applying = self._applying, None
+        self.proposer.is_closed = True
         await cancel_all(self._tasks - {applying})
         try:
             # This ends the applier: an entry that is being applied is not interrupted.

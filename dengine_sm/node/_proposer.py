@@ -60,6 +60,8 @@ class Proposer:
         """From the first command of a batch to the results, for each command."""
         self.failed = 0
         """Commands that ended with an error."""
+        self.is_closed = False
+        """Ends `run`, whose cancellation a log's store may swallow."""
         self.is_log_refusing = False
         """Whether the last append failed."""
 
@@ -167,6 +169,8 @@ class Proposer:
                 has_others = len(self._appended) > (batch in self._appended)
                 if batch.error is not None or has_others or self.is_log_refusing:
                     self._note_failures(batch)
+            if self.is_closed:
+                return
             queue.wake = loop.create_future()
             await queue.wake
 
