@@ -96,9 +96,8 @@ class TailedState(ReadableState):
         # A rehearsal checks only the rows that it is told of again.
         rehearsal = self.rehearsal
         for block in tail.read(0 if rehearsal else progress.index):
-            for entry in block if rehearsal else ():
-                if rehearsal and (keys := effects.keys_in(entry.data)) is not None:
-                    rehearsal.note(entry.index - 1, entry.index, keys)
+            if rehearsal:
+                rehearsal.note_entries(block)
             if block.last_id.index > progress.index:
                 self._ahead.append(block)
                 if block.last_id.index > progress.index + _MOST_ENTRIES:

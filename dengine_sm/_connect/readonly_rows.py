@@ -6,7 +6,6 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -21,6 +20,7 @@ from dengine_sm.errors import StorageError
 from dengine_sm.log._embedded import Tail
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._internal import SharedRows, open_shared_rows
+from dengine_sm.storage._closable import ClosableView
 from dengine_sm.storage._store import directory_bytes
 from dengine_sm.storage.engine import View
 
@@ -100,35 +100,15 @@ class _Views:
                 view.close()
 
 
-class _RevocableView:
-    """A view that another thread may close, even while its query sleeps."""
+class _RevocableView(ClosableView):
+    """A view that is closed once the files have grown too much, even while its query sleeps."""
 
     first_bytes: int | None = None
     """The size of the state's files when this view was first seen."""
 
     def __init__(self, view: View, directory: Path) -> None:
-        self._view: View | None = view
-        self._directory, self._lock = directory, threading.RLock()
-
-    def get(self, key: bytes) -> bytes | None:
-        with self._lock:
-            return (self._view or self._refuse()).get(key)
-
-    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        with self._lock:
-            rows = (self._view or self._refuse()).scan(start, stop)
-        while True:
-            with self._lock:
-                row = next(rows, None) if self._view else self._refuse()
-            if row is None:
-                return
-            yield row
-
-    def close(self) -> None:
-        with self._lock:
-            view, self._view = self._view, None
-            if view is not None:
-                view.close()
+        super().__init__(view)
+        self._directory = directory
 
     def _refuse(self) -> NoReturn:
         text = f"the files have grown by over {_GROWTH_BYTES >> 20} MiB during one query"

@@ -32,10 +32,11 @@ from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
-from dengine_sm.application._runtime.effects import Progress
+from dengine_sm.application._runtime.effects import Progress, keys_in
 from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError
 from dengine_sm.application.failures import ConversionFailed, SchemaError, summary_of
+from dengine_sm.contract import Entry
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import STATE, Rows
@@ -91,6 +92,12 @@ class Rehearsal:
             self.lock.release()
         self._written.append((after, index, noted := [*keys]))
         self._backlog += len(noted)
+
+    def note_entries(self, entries: Iterable[Entry]) -> None:
+        """Tell of entries whose rows another process writes."""
+        for entry in entries:
+            if (keys := keys_in(entry.data)) is not None:
+                self.note(entry.index - 1, entry.index, keys)
 
     @property
     def known_index(self) -> int | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
+from operator import attrgetter
 from typing import Any
 
 from dengine_sm.application._deploy.dry_run import Rehearsal, Report
@@ -11,13 +12,14 @@ from dengine_sm.application._model import schema_agreement
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Declarations, Outline, Target
-from dengine_sm.application._runtime import effects
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.contract import Entry, LogId
 from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._rows import STATE
+
+_stamp_of = attrgetter("term", "index", "time_ms", "elapsed_ms")
 
 
 class HeadStart:
@@ -92,17 +94,9 @@ class HeadStart:
 
     def note(self, entries: Sequence[Entry]) -> None:
         """Tell the check of entries that a stored state has, and the copy did not have."""
-        for entry in entries:
-            stamp = entry.term, entry.index, entry.time_ms, entry.elapsed_ms
-            if (at := self._unconfirmed) and stamp == (
-                at.term,
-                at.index,
-                at.time_ms,
-                at.elapsed_ms,
-            ):
-                self._unconfirmed = None
-            if (keys := effects.keys_in(entry.data)) is not None:
-                self._rehearsal.note(entry.index - 1, entry.index, keys)
+        self._rehearsal.note_entries(entries)
+        if (at := self._unconfirmed) and _stamp_of(at) in map(_stamp_of, entries):
+            self._unconfirmed = None
 
     def hand_check_to(self, machine: Any) -> None:
         """Let a machine go on with the check, before it applies an entry."""

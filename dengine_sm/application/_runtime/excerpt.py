@@ -32,6 +32,7 @@ from dengine_sm.application._runtime import effects
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.contract import Entry
 from dengine_sm.errors import CorruptionError, StorageError
+from dengine_sm.storage._memory import estimated_bytes
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import DATA, STATE, Rows
 
@@ -56,8 +57,6 @@ _OWN = frozenset(
 _FIELDS = layout.field_key("")
 _LONGEST_FIELD = 1024
 _SAMPLED_ROWS = 1 << 14
-_ROW_BYTES = 128
-"""What the memory engine counts for a row beside its value."""
 
 
 class LeftOutError(StorageError):
@@ -107,7 +106,7 @@ class Excerpt:
     @property
     def size_bytes(self) -> int:
         """An estimate of the memory that all written rows would take, with the omitted ones."""
-        held = sum(map(len, self._rows.values())) + _ROW_BYTES * len(self._rows)
+        held = estimated_bytes([*self._rows.values()])
         return held + self._one_in * sum(self._sizes.values())
 
     def get(self, key: bytes) -> bytes | None:
@@ -154,7 +153,7 @@ class Excerpt:
         if row is None:
             self._sizes.pop(key, None)
             return
-        self._sizes[key] = len(row) + _ROW_BYTES
+        self._sizes[key] = estimated_bytes([row])
         if len(self._sizes) > _SAMPLED_ROWS:
             self._one_in = one_in = 2 * self._one_in
             self._sizes = {k: size for k, size in self._sizes.items() if not zlib.crc32(k) % one_in}

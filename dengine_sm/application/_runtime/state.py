@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from typing import Any, TypeAlias
@@ -36,6 +35,7 @@ from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.errors import CorruptionError
+from dengine_sm.storage._closable import ClosableView
 from dengine_sm.storage._machine import Storage
 from dengine_sm.storage._rows import DATA, STATE, Rows
 from dengine_sm.storage._store import refuse
@@ -57,34 +57,6 @@ class _LiveRows:
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         with closing(self._store.view()) as view:
             yield from view.scan(start, stop)
-
-
-class _PinnedRows:
-    """A read view that may be closed while user code in another thread still reads."""
-
-    def __init__(self, view: View) -> None:
-        self._view: View | None = view
-        self._lock = threading.Lock()
-
-    def get(self, key: bytes) -> bytes | None:
-        with self._lock:
-            return self._view.get(key) if self._view is not None else refuse()
-
-    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        rows = None
-        while True:
-            with self._lock:
-                view = self._view if self._view is not None else refuse()
-                row = next(rows := rows or iter(view.scan(start, stop)), None)
-            if row is None:
-                return
-            yield row
-
-    def close(self) -> None:
-        with self._lock:
-            view, self._view = self._view, None
-            if view is not None:
-                view.close()
 
 
 class ApplicationState(ReadableState):
@@ -170,7 +142,7 @@ class ApplicationState(ReadableState):
     @contextmanager
     def pinned(self) -> Iterator[Rows]:
         """Pin the present rows for another thread, which may outlast the block."""
-        with closing(_PinnedRows(self.view())) as rows:
+        with closing(ClosableView(self.view())) as rows:
             yield rows
 
     def has_tasks(self) -> bool:
