@@ -5,6 +5,7 @@ A copy in a child would keep a directory locked, or a peer waiting, after the pa
 
 from __future__ import annotations
 
+import io
 import os
 import threading
 from collections.abc import Callable
@@ -23,6 +24,11 @@ class Descriptor(Protocol):
 
 
 D = TypeVar("D", bound=Descriptor)
+
+
+class _File(io.FileIO):
+    def fileno(self) -> int:
+        return -1 if self.closed else super().fileno()
 
 
 class _Uninherited:
@@ -64,3 +70,8 @@ def uninherited(create: Callable[[], D]) -> D:
         descriptor = create()
         known.descriptors.add(descriptor)
     return descriptor
+
+
+def uninherited_file(path: os.PathLike[str], mode: str) -> io.FileIO:
+    """Open a file that is closed in every forked child, so that no child keeps its lock."""
+    return uninherited(lambda: _File(path, mode))

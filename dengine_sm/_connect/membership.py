@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from dengine_sm._base.forks import uninherited
+from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine
 from dengine_sm._connect.fingerprint import CodeFingerprint, schema_of
@@ -40,11 +40,6 @@ from dengine_sm.files import is_full_disk, storage_errors
 _PREFIX = "process-"
 _HAS_COMMANDED = b"!"
 """A process appends this mark to the JSON in its file before its first command."""
-
-
-class _File(io.FileIO):
-    def fileno(self) -> int:
-        return -1 if self.closed else super().fileno()
 
 
 class Member(NamedTuple):
@@ -101,7 +96,7 @@ class Membership:
         settings = json.dumps([self._rank, self._schedules, retention, described])
         declared = [("", settings, False), *indexes]
         self._text = json.dumps([self._code, declared] if code else [None, []]).encode()
-        self._file: _File | None = None
+        self._file: io.FileIO | None = None
         self.has_commanded = self._is_put_off = False
         self.service = Service()
         """What the data records of its service, once this process has hosted."""
@@ -123,7 +118,7 @@ class Membership:
         aside = self._path.with_name(f"new-{self._path.name}")
         with storage_errors(self._path, "write"), ExitStack() as stack:
             stack.callback(aside.unlink, missing_ok=True)
-            self._file = uninherited(lambda: _File(aside, "w"))
+            self._file = uninherited_file(aside, "w")
             lock(self._file.fileno(), is_shared=False)
             self._file.write(self._text + _HAS_COMMANDED * self.has_commanded)
             aside.rename(self._path)  # after the lock, or a host would remove it as stale

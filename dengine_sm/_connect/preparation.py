@@ -8,6 +8,7 @@ A lock lets one process of a directory do that at a time.
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
 import os
 import threading
@@ -16,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from dengine_sm._base.forks import uninherited
+from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.errors import NotLocalError
@@ -34,7 +35,7 @@ from dengine_sm.application._internal import (
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.node._directory import stored_by
-from dengine_sm.node._process_notes import CheckNote, LockedFile
+from dengine_sm.node._process_notes import CheckNote
 
 if TYPE_CHECKING:
     from dengine_sm._connect.host import Hosting
@@ -57,7 +58,7 @@ class Preparation:
     def __init__(self, machine: type[Machine], hosting: Hosting) -> None:
         self._machine, self._hosting = machine, hosting
         self._path = hosting.directory.socket.parent / "preparing"
-        self._lock: LockedFile | None = None
+        self._lock: io.FileIO | None = None
         self._reader: LocalReader | None = None
         """Unless it is the connection's."""
         self._task: asyncio.Task[None] | None = None
@@ -82,7 +83,7 @@ class Preparation:
         """Take the lock; False if another process has it, and shows that it is not suspended."""
         if self._lock is None:
             with suppress(OSError):
-                file = uninherited(lambda: LockedFile(self._path, "a"))
+                file = uninherited_file(self._path, "a")
                 try:
                     lock(file.fileno(), is_shared=False)
                 except BlockingIOError:

@@ -14,19 +14,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._base.forks import uninherited
+from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 
 _FOLDER, _REPLICA, _CHECK = ".connect", "replica-", "check-"
 _KEY = "deploy_progress"
-
-
-class LockedFile(io.FileIO):
-    """A file for `uninherited`."""
-
-    def fileno(self) -> int:
-        """Return its number; -1 after it was closed."""
-        return -1 if self.closed else super().fileno()
 
 
 class _Note:
@@ -35,7 +27,7 @@ class _Note:
     def __init__(self, data_dir: Path, prefix: str) -> None:
         self._data_dir, self._prefix = data_dir, prefix
         self._path = data_dir / _FOLDER / f"{prefix}{os.getpid()}-{os.urandom(4).hex()}"
-        self._file: LockedFile | None = None
+        self._file: io.FileIO | None = None
 
     def _write(self, text: str) -> None:
         """Replace the note. A full disk must not fail a call, so an error is ignored."""
@@ -43,7 +35,7 @@ class _Note:
         aside, earlier = self._path.with_name(f"new-{self._path.name}"), self._file
         with suppress(OSError):
             try:
-                self._file = uninherited(lambda: LockedFile(aside, "w"))
+                self._file = uninherited_file(aside, "w")
                 lock(self._file.fileno(), is_shared=False)
                 self._file.write(text.encode())
                 aside.rename(self._path)  # after the lock, or a reader would remove it as stale

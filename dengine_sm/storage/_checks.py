@@ -20,7 +20,7 @@ from typing import TypeAlias
 from zlib_ng.zlib_ng import crc32
 
 from dengine_sm._base.codec import encode
-from dengine_sm._base.forks import uninherited
+from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 from dengine_sm._base.signatures import offered
 from dengine_sm.storage._descriptors import opened
@@ -55,7 +55,7 @@ def mark_open(directory: Path) -> FileIO | None:
     new, file = directory / f"{_OPEN}.new", None
     try:
         # Locked before it gets its name, so that no reader's test of the lock is in the way.
-        file = uninherited(lambda: FileIO(new, "w"))
+        file = uninherited_file(new, "w")
         lock(file.fileno(), is_shared=False)
         new.rename(directory / _OPEN)
     except OSError:
@@ -80,7 +80,7 @@ def may_read_unchecked(directory: Path, engine: Engine) -> bool:
     if engine.has_checksums or offered(engine, SupportsSealing) is None:
         return True  # it leaves no marks, so only SHARE-1 and the checks of each read apply
     try:
-        with uninherited(lambda: FileIO(directory / _OPEN)) as file:
+        with uninherited_file(directory / _OPEN, "r") as file:
             lock(file.fileno(), is_shared=True)
     except BlockingIOError:
         return True
