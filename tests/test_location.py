@@ -13,8 +13,8 @@ from support.polling import until
 from dengine_sm import ConfigError, Machine, NodeBuilder, after_commit, command, connect, task
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.target import resolve
-from dengine_sm._location import Kind, parse
-from dengine_sm._urls import is_cache, located
+from dengine_sm._locations.log_urls import is_cache, located
+from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.config import HistorySection, LogSection, NodeConfig, NodeSection, load_config
 
 URL = "postgresql://app:hunter2@127.0.0.1:1/shop"

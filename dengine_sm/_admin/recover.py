@@ -21,7 +21,6 @@ import attrs
 
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
-from dengine_sm._identity import identity_of
 from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import NodeConfig
@@ -44,6 +43,7 @@ from dengine_sm.node._lifecycle import begin_state, check_formats, snapshot_into
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._versions import parts
 from dengine_sm.snapshots import SnapshotStore
+from dengine_sm.storage._identity import identity_of
 
 logger = logging.getLogger("dengine_sm.node")
 

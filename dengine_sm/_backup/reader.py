@@ -16,9 +16,9 @@ from dengine_sm._backup.downloads import Downloads
 from dengine_sm._backup.protocols import RealClock
 from dengine_sm._backup.retries import BRIEF_S, READ_S, Patient
 from dengine_sm._backup.targets import open_target
+from dengine_sm._base.format_names import check_known
 from dengine_sm._base.points_in_time import shown
-from dengine_sm._format_names import check_known
-from dengine_sm._location import no_backup
+from dengine_sm._locations.parsing import no_backup
 from dengine_sm.backup import BackupTarget, ObjectMissingError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock

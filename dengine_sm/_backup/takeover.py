@@ -30,8 +30,8 @@ from dengine_sm._backup.retries import BRIEF_S, READ_S, Patient
 from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import BranchWriter, Source, survey
 from dengine_sm._base import inputs
+from dengine_sm._base.format_names import is_built_in
 from dengine_sm._base.structuring import HIDDEN, masked
-from dengine_sm._format_names import is_built_in
 from dengine_sm.backup import BackupTarget, ObjectExistsError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock

@@ -13,7 +13,6 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.threads import in_thread
-from dengine_sm._identity import states_under
 from dengine_sm._loader.load import backend_source
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
@@ -23,6 +22,7 @@ from dengine_sm.files import DirectoryLock, remove_directory, storage_errors, sy
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._lifecycle import snapshot_into
 from dengine_sm.snapshots import SnapshotStore
+from dengine_sm.storage._identity import states_under
 
 _MARKER = "dengine-sm-copy.lock"
 """Tells the work directory of a killed copy from a directory of the user."""

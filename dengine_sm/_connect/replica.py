@@ -25,7 +25,7 @@ from dengine_sm._connect.target import Directory
 from dengine_sm._history import source as past
 from dengine_sm._history.open import open_source
 from dengine_sm._history.replay import replay
-from dengine_sm._location import parse
+from dengine_sm._locations.parsing import parse
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ApplicationState
 from dengine_sm.entries import EntryBlock

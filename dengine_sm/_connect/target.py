@@ -22,9 +22,8 @@ from dengine_sm._base.location_text import expanded
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import masked
-from dengine_sm._location import Kind, Location, parse
-from dengine_sm._retention import covering
-from dengine_sm._urls import is_cache, located, with_url
+from dengine_sm._locations.log_urls import is_cache, located, with_url
+from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.config import (
     BackupSection,
     HistorySection,
@@ -38,6 +37,7 @@ from dengine_sm.config import (
 )
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import read_file, storage_errors, write_file
+from dengine_sm.log._retention import covering
 from dengine_sm.plugins import Backend, find, installed_spelling
 
 _REPLAYED_BYTES = 16 << 20

@@ -14,7 +14,7 @@ from typing import Protocol
 import attrs
 
 from dengine_sm._base.deprecation import adapter
-from dengine_sm._format_names import check_known
+from dengine_sm._base.format_names import check_known
 from dengine_sm._history import bolt, etcd_import
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError

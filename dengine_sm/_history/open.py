@@ -9,7 +9,7 @@ from pathlib import Path
 from dengine_sm._backup.reader import in_target
 from dengine_sm._history.shared_log import on_servers, unopened_log
 from dengine_sm._history.source import InBackup, InDirectory, Source
-from dengine_sm._location import Kind, Location, parse
+from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.config import NodeConfig
 
 

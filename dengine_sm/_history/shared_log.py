@@ -14,7 +14,7 @@ from typing import Any
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.source import NoHistoryError
-from dengine_sm._urls import is_cache
+from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock

@@ -16,9 +16,9 @@ from typing import Protocol
 
 import attrs
 
+from dengine_sm._base.format_names import is_built_in
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._base.signatures import offered
-from dengine_sm._format_names import is_built_in
 from dengine_sm._history.archive import open_backup, unpack_backup
 from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.contract import LogId

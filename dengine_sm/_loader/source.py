@@ -9,7 +9,6 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.scratch import scratch_directory
-from dengine_sm._identity import create_identity, identity_of, states_under
 from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm.contract import (
     StateMachine,
@@ -17,6 +16,7 @@ from dengine_sm.contract import (
     destroy_method,
 )
 from dengine_sm.files import remove_directory
+from dengine_sm.storage._identity import create_identity, identity_of, states_under
 
 _ANSWERS_BYTES = 64 << 20
 """For the large answers of one chunk: a few small commands must not exhaust the memory."""

@@ -12,7 +12,7 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._location import Kind
+from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import run_async
 from dengine_sm.cli._target import Function, Target, Use, target_option
 from dengine_sm.cli._types import InputFile, Seconds, file_name

@@ -14,7 +14,7 @@ import attrs
 import click
 
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm._location import Kind, Location, parse
+from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._ask import Ask, node_options

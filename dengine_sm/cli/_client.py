@@ -12,7 +12,7 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._location import Kind
+from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask, node_options, visitor_option

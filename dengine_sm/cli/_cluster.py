@@ -12,7 +12,7 @@ import click
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.load import ON
-from dengine_sm._location import Kind
+from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, example, main, run_async
 from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
 from dengine_sm.cli._loading import machine_of_stopped

@@ -21,7 +21,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.target import socket_of
-from dengine_sm._location import Kind
+from dengine_sm._locations.parsing import Kind
 from dengine_sm.application._internal import masked_urls
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._output import print_result

@@ -30,7 +30,7 @@ from dengine_sm._base import inputs
 from dengine_sm._base.location_text import is_of_a_node, shown
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import structure
-from dengine_sm._location import Kind, parse
+from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask, node_options

@@ -7,7 +7,7 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from dengine_sm._location import Kind
+from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._backup import _write_stopped
 from dengine_sm.cli._cluster import unpack_backup

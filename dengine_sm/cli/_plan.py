@@ -12,7 +12,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._connect.target import Directory, history_in
-from dengine_sm._location import Kind, parse
+from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import Change, Limits, Plan, plan_of
 from dengine_sm.cli import _exit_codes

@@ -11,7 +11,7 @@ from typing import Any
 from dengine_sm._admin.restore import Pending, restore_point
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm._location import Kind
+from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._history_options import read_range
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._target import Target

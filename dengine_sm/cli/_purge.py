@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from click.core import ParameterSource
 
-from dengine_sm._location import Kind
+from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask, node_options, visitor_option
 from dengine_sm.cli._output import print_result, progress_bar

@@ -19,7 +19,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.platform import raise_descriptor_limit
-from dengine_sm._location import Kind
+from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._loading import import_machine, machine_of_stopped
 from dengine_sm.cli._output import print_json, print_result

@@ -14,7 +14,7 @@ import click
 from click.core import ParameterSource
 
 from dengine_sm._base.location_text import has_own_log
-from dengine_sm._location import Kind, Location, parse
+from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.cli._types import InputFile, LocationText, is_piped
 from dengine_sm.errors import ConfigError
 
@@ -125,7 +125,7 @@ class Target:
     def config(self, overrides: Mapping[str, Any] = {}) -> NodeConfig:
         """Return the configuration of a node on this data, with overrides by dotted name."""
         from dengine_sm._loader.load import with_installed_names
-        from dengine_sm._urls import located
+        from dengine_sm._locations.log_urls import located
         from dengine_sm.config import load_config
 
         own = {

@@ -32,7 +32,7 @@ from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, data_name_in, range_of
 from dengine_sm._loader.load import ON
-from dengine_sm._location import Kind, Location
+from dengine_sm._locations.parsing import Kind, Location
 from dengine_sm.application import Machine
 from dengine_sm.cli._loading import MissingCodeError, import_machine, machine_of_stopped
 from dengine_sm.cli._output import progress_bar

@@ -26,7 +26,7 @@ from dengine_sm._loader.capabilities import Capabilities, is_reproducible
 from dengine_sm._loader.load import checked_log
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_log
-from dengine_sm._urls import is_cache, make_private
+from dengine_sm._locations.log_urls import is_cache, make_private
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import (
     ApplyResult,

@@ -25,8 +25,6 @@ import attrs
 from dengine_sm._backup.ownership import NOTE_FILE
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.platform import boot_id as _boot_id
-from dengine_sm._identity import IDENTITY_FILE as _STATE_ID
-from dengine_sm._identity import identity_of, is_copy
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import DataLossError, StateDivergenceError, StorageError, StorageFormatError
 from dengine_sm.files import (
@@ -42,6 +40,8 @@ from dengine_sm.files import (
 from dengine_sm.log._embedded import is_unfinished, segment_paths
 from dengine_sm.snapshots import SnapshotStore, unknown_version
 from dengine_sm.storage._descriptors import sync_state
+from dengine_sm.storage._identity import IDENTITY_FILE as _STATE_ID
+from dengine_sm.storage._identity import identity_of, is_copy
 
 MOVED = "MOVED"
 _RESTORING = "RESTORING"

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
-from dengine_sm._urls import CACHE_NAME, is_cache
+from dengine_sm._locations.log_urls import CACHE_NAME, is_cache
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import CommitLogError, ConfigError, DataLossError, StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors

@@ -16,7 +16,6 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._base.ticks import until_tick
 from dengine_sm._loader.capabilities import length_of
 from dengine_sm._loader.source import MachineSource, format_of
-from dengine_sm._retention import LEAST, covering, kept_count
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import SnapshotMetadata, StateMachine
 from dengine_sm.errors import (
@@ -34,6 +33,7 @@ from dengine_sm.log._optional import (
     SupportsStoredRetention,
     SupportsVersions,
 )
+from dengine_sm.log._retention import LEAST, covering, kept_count
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._trial_install import Trials

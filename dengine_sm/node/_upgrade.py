@@ -14,8 +14,8 @@ from contextlib import suppress
 
 import attrs
 
+from dengine_sm._base.format_names import is_older
 from dengine_sm._base.signatures import offered
-from dengine_sm._format_names import is_older
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.log._optional import SupportsVersions

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from itertools import pairwise
 
-from dengine_sm._format_names import is_older
+from dengine_sm._base.format_names import is_older
 from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageFormatError, UpgradeRequiredError

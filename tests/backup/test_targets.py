@@ -14,7 +14,7 @@ from dengine_sm import plugins
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._backup.targets import delete_many, list_from, open_target
 from dengine_sm._loader import discovery
-from dengine_sm._location import Kind, parse
+from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.backup import (
     ObjectExistsError,
     SupportsBulkDelete,

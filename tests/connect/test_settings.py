@@ -12,11 +12,11 @@ from dengine_sm import NodeBuilder, NodeConfig, connect
 from dengine_sm._base.codec import encode
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.target import resolve
-from dengine_sm._retention import covering
 from dengine_sm.application._model import periodic
 from dengine_sm.config import HistorySection, NodeSection
 from dengine_sm.errors import ClientError, ConfigError
 from dengine_sm.files import write_file
+from dengine_sm.log._retention import covering
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import machine_of
 

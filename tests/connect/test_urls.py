@@ -29,7 +29,7 @@ from dengine_sm import (
 )
 from dengine_sm._connect.target import resolve
 from dengine_sm._loader import discovery
-from dengine_sm._urls import with_url
+from dengine_sm._locations.log_urls import with_url
 from dengine_sm.config import HistorySection, LogSection, load_config
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of

@@ -9,7 +9,7 @@ from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig
 from dengine_sm._base.threads import in_thread
 from dengine_sm._history.shared_log import on_servers
-from dengine_sm._urls import located
+from dengine_sm._locations.log_urls import located
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.kv import Put, encode_command
 

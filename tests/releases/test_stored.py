@@ -24,9 +24,9 @@ from dengine_sm._admin.recover import go_on, survey
 from dengine_sm._admin.restore import restore
 from dengine_sm._admin.verify import check_backup, verify_directory
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.format_names import NEWEST
 from dengine_sm._compat.stored import directory
 from dengine_sm._compat.stored.convert import convert
-from dengine_sm._format_names import NEWEST
 from dengine_sm._loader.load import backend_source
 from dengine_sm.config import NodeSection
 from dengine_sm.entries import EntryBlock
