@@ -55,7 +55,7 @@ for one in pkgutil.iter_modules(dengine_sm.__path__, "dengine_sm."):
     ("words", "unwanted"),
     [
         ("--help", "application node plugins config client"),
-        ("get key --target 127.0.0.1:0", "application node plugins storage etcd"),
+        ("get key --target 127.0.0.1:0", "application node plugins storage.engine etcd"),
     ],
 )
 def test_a_small_command_loads_only_what_it_needs(words, unwanted):

@@ -19,7 +19,7 @@ from dengine_sm.cli._types import InputFile, Seconds, file_name
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dengine_sm._admin.inspection import Question
+    from dengine_sm.application._hosted.admin.inspection import Question
     from dengine_sm.client import Client
 
 T = TypeVar("T")

@@ -34,8 +34,8 @@ from dengine_sm.cli._target import (
 from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
-    from dengine_sm._history.excerpts import Excerpt
     from dengine_sm._history.source import LogRange
+    from dengine_sm.application._hosted.admin.excerpts import Excerpt
     from dengine_sm.storage._rows import Rows
 
 _SHOWN_PROBLEMS = 20
@@ -81,7 +81,7 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
 
 def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
     """Plan on an excerpt of the state; on the whole state only if the plan asks for other rows."""
-    from dengine_sm._history.excerpts import excerpt_of, unless_left_out
+    from dengine_sm.application._hosted.admin.excerpts import excerpt_of, unless_left_out
     from dengine_sm.cli._dump import rows_of
 
     def check(rows: Rows) -> Plan:
@@ -114,8 +114,8 @@ def _format_of(data_name: str) -> str:
 
 def _recorded(target: Target, data_name: str) -> tuple[Excerpt | None, str]:
     """Return the excerpt in the target's log, if that can be read here, and its `branch_note`."""
-    from dengine_sm._history.excerpts import recorded_excerpt
     from dengine_sm._history.source import NoHistoryError
+    from dengine_sm.application._hosted.admin.excerpts import recorded_excerpt
 
     if target.kind not in (Kind.SERVERS, Kind.ARCHIVE):
         with (

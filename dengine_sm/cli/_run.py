@@ -278,7 +278,7 @@ def record(machine: str, target: Target, file: Path, as_json: bool) -> None:
     Do this before you change the code; it runs the commands again. `histories = [Path(FILE)]` in a
     MachineTests class then finds calls with other results or changes.
     """
-    from dengine_sm.conformance._application.history import record as write
+    from dengine_sm.application._hosted.conformance.history import record as write
 
     (data := target.require(Kind.DIRECTORY).data()).require_data()
     recorded = write(import_machine(machine), data.path, file)

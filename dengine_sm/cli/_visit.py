@@ -16,8 +16,6 @@ from typing import Any
 import attrs
 import click
 
-from dengine_sm._admin import inspection
-from dengine_sm._admin.inspection import Question
 from dengine_sm._admin.restore import restore_range
 from dengine_sm._admin.visit import VISITOR, machine_for, visiting, visiting_in_place
 from dengine_sm._base.defaults import is_given
@@ -27,13 +25,15 @@ from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.retries import Backoff
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.host import private_server
-from dengine_sm._history.excerpts import Excerpt, excerpt_of, recorded_excerpt
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, data_name_in, range_of
 from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind, Location
 from dengine_sm.application import Machine
+from dengine_sm.application._hosted.admin import inspection
+from dengine_sm.application._hosted.admin.excerpts import Excerpt, excerpt_of, recorded_excerpt
+from dengine_sm.application._hosted.admin.inspection import Question
 from dengine_sm.cli._loading import MissingCodeError, import_machine, machine_of_stopped
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in, hosted_address, is_in_use

@@ -9,11 +9,12 @@ _fuzz/          hostile commands, derived from the workload's own
 _scale/         large states and large chunks
 _engine/        checks of a storage engine, compared with a dict
 _key_value/     the workload and the reference model for key-value machines
-_application/   MachineTests, for a `Machine` class
 _log_store/     LogStoreTests, for the store of a shared log
 _backup_target/ BackupTargetTests, for the target of a backup
 _hosts/         the processes and faults with which those two live the life of a node
 _report.py      the result of `dengine-sm conformance`
+
+`MachineTests`, for a `Machine` class, is in `application/_hosted/conformance/`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 from dengine_sm._base.deprecation import loaded
 
 if TYPE_CHECKING:
-    from dengine_sm.conformance._application.suite import MachineTests
+    from dengine_sm.application._hosted.conformance.suite import MachineTests
     from dengine_sm.conformance._backup_target.suite import BackupTargetTests
     from dengine_sm.conformance._log_store.suite import LogStoreTests
     from dengine_sm.conformance._suite import StateMachineTests
@@ -36,15 +37,15 @@ __all__ = ["BackupTargetTests", "LogStoreTests", "MachineTests", "StateMachineTe
 def __getattr__(name: str) -> Any:
     """Load the kit late: every pytest run imports this package for its plugin."""
     modules = {
-        "BackupTargetTests": "_backup_target.suite",
-        "LogStoreTests": "_log_store.suite",
-        "MachineTests": "_application.suite",
-        "StateMachineTests": "_suite",
-        "Workload": "workload",
+        "BackupTargetTests": "._backup_target.suite",
+        "LogStoreTests": "._log_store.suite",
+        "MachineTests": "..application._hosted.conformance.suite",
+        "StateMachineTests": "._suite",
+        "Workload": ".workload",
     }
     if name not in modules:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{modules[name]}"), name)
+    return getattr(importlib.import_module(modules[name], __name__), name)
 
 
 loaded(__name__)

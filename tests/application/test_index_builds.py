@@ -62,7 +62,10 @@ class Gate:
         monkeypatch.setattr(
             dry_run._Scan, "_check", lambda *args: self.checked.append(args[1]) or check(*args)
         )
-        for module in ("application._deploy.coordinator", "_connect.preparation"):
+        for module in (
+            "application._deploy.coordinator",
+            "application._hosted.connect.preparation",
+        ):
             monkeypatch.setattr(f"dengine_sm.{module}.SHOW_S", 0.01)
 
 

@@ -35,6 +35,7 @@ from typing_extensions import TypeAliasType
 from dengine_sm import Machine, Rejected, command
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._compat.machine_values import released_codec
+from dengine_sm.application._hosted.conformance.arguments import parts_of
 from dengine_sm.application._inspect.schema_reader import json_in
 from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._types import records
@@ -49,7 +50,6 @@ from dengine_sm.application._types.values import (
     unaliased,
 )
 from dengine_sm.application.text import from_json, json_of, json_schema
-from dengine_sm.conformance._application.arguments import parts_of
 from dengine_sm.conformance._harness.findings import differ
 
 K = TypeVar("K")

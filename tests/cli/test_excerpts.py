@@ -33,12 +33,11 @@ from dengine_sm import (
     table,
     task,
 )
-from dengine_sm._admin import inspection
-from dengine_sm._history import excerpts
 from dengine_sm._history.replay import rows_at
 from dengine_sm._history.shared_log import OnServers
 from dengine_sm._history.source import InDirectory, range_of
 from dengine_sm.application import pending_tasks
+from dengine_sm.application._hosted.admin import excerpts, inspection
 from dengine_sm.application._runtime import excerpt
 from dengine_sm.cli import _dump, _history_options, _visit
 from dengine_sm.contract import LogId

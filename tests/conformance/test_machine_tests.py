@@ -21,8 +21,8 @@ from conformance.shop import NewShop, Shop
 
 from dengine_sm import Machine, Rejected, Survives, Timer, command
 from dengine_sm.application import Application
+from dengine_sm.application._hosted.conformance.suite import machine_workload
 from dengine_sm.conformance import MachineTests, StateMachineTests
-from dengine_sm.conformance._application.suite import machine_workload
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._suite import CHECKS

@@ -19,7 +19,7 @@ from support.polling import until
 from support.site import site, version_2
 
 from dengine_sm import ConfigError, connect
-from dengine_sm._connect import readonly_rows, replica
+from dengine_sm.application._hosted.connect import readonly_rows, replica
 from dengine_sm.errors import PluginError
 
 pytestmark = pytest.mark.slow
@@ -212,7 +212,7 @@ def test_loads_a_replica_where_it_may_not_open_the_files(data, replicas, monkeyp
 
     other = os.geteuid() + 1
     name, value = {
-        "plugin": ("dengine_sm.node._shared_rows.find", find),
+        "plugin": ("dengine_sm.application._hosted.connect.shared_rows.find", find),
         "owner": ("os.geteuid", lambda: other),
         "permission": ("os.access", lambda _, mode: mode != os.W_OK),
     }[obstacle]

@@ -12,10 +12,10 @@ import pytest
 from support.applications import Inventory, application_of, config_of, node_of
 from support.nodes import BACKENDS
 
+from dengine_sm.application._hosted.connect.shared_rows import open_shared_rows
 from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import MemoryEngine
-from dengine_sm.node._shared_rows import open_shared_rows
 from dengine_sm.plugins import Backend, find
 from dengine_sm.storage import _catalog, _journal, _pages
 from dengine_sm.storage._checks import may_check_later

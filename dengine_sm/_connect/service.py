@@ -15,7 +15,7 @@ from enum import IntEnum
 import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._deploy.loaded_code import differences
+from dengine_sm._connect.loaded_code import differences
 
 _MOST_PROGRAMS = 32
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.command_socket import Answer, CommandServer
-from dengine_sm._connect.key_rows import KeyRows
+from dengine_sm.application._hosted.connect.key_rows import KeyRows
 from dengine_sm.application._internal import complete_rows
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.entries import EntryBlock

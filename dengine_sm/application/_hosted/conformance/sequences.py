@@ -20,6 +20,12 @@ from hypothesis.errors import Unsatisfiable
 from hypothesis.strategies import SearchStrategy
 
 from dengine_sm.application import CommandFailed, Machine, Operation, Rejected, result_of
+from dengine_sm.application._hosted.conformance.arguments import (
+    Arguments,
+    Strategies,
+    parts_of,
+    reusable_classes,
+)
 from dengine_sm.application._internal import (
     compared,
     has_fields,
@@ -27,12 +33,6 @@ from dengine_sm.application._internal import (
     is_record,
     logger,
     values_of,
-)
-from dengine_sm.conformance._application.arguments import (
-    Arguments,
-    Strategies,
-    parts_of,
-    reusable_classes,
 )
 from dengine_sm.conformance._harness.case import FIRST_TIME_MS, Case
 from dengine_sm.conformance._harness.effect_log import EffectLog

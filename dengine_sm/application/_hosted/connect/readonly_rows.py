@@ -12,14 +12,14 @@ from typing import NoReturn
 from weakref import ref
 
 from dengine_sm._base.signals import raise_interruption
-from dengine_sm._connect.follower_view import TailedState
-from dengine_sm._connect.replica import require_readable
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Application, Machine
+from dengine_sm.application._hosted.connect.follower_view import TailedState
+from dengine_sm.application._hosted.connect.replica import require_readable
+from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
 from dengine_sm.errors import StorageError
 from dengine_sm.log._embedded import Tail
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._internal import SharedRows, open_shared_rows
 from dengine_sm.storage._closable import ClosableView
 from dengine_sm.storage._store import directory_bytes
 from dengine_sm.storage.engine import View

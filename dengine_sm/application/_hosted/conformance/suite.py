@@ -17,14 +17,14 @@ from hypothesis import strategies as st
 
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm.application import Application, Command, Machine, Operation
-from dengine_sm.conformance._application.arguments import (
+from dengine_sm.application._hosted.conformance.arguments import (
     Arguments,
     Strategies,
     check_strategies,
     parts_of,
 )
-from dengine_sm.conformance._application.history import changes
-from dengine_sm.conformance._application.sequences import Search
+from dengine_sm.application._hosted.conformance.history import changes
+from dengine_sm.application._hosted.conformance.sequences import Search
 from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector

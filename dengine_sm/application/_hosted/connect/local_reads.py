@@ -31,14 +31,15 @@ from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._connect.causes import add_cause
 from dengine_sm._connect.errors import NotLocalError, TooLargeError
-from dengine_sm._connect.follower_view import LogTail, TailedState
-from dengine_sm._connect.host_link import HostLink, HostTail
-from dengine_sm._connect.log_follower import LogFollower
-from dengine_sm._connect.readonly_rows import RevokedError, open_readonly
-from dengine_sm._connect.replica import HostReplica, PastReplica, Replica
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Machine
+from dengine_sm.application._hosted.connect.follower_view import LogTail, TailedState
+from dengine_sm.application._hosted.connect.host_link import HostLink, HostTail
+from dengine_sm.application._hosted.connect.log_follower import LogFollower
+from dengine_sm.application._hosted.connect.readonly_rows import RevokedError, open_readonly
+from dengine_sm.application._hosted.connect.replica import HostReplica, PastReplica, Replica
+from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.contract import LogId
@@ -55,7 +56,7 @@ from dengine_sm.errors import (
 from dengine_sm.log._embedded import SyncedEnd, Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._directory import stored_by
-from dengine_sm.node._internal import SharedRows, machine_of, open_shared_rows
+from dengine_sm.node._internal import machine_of
 from dengine_sm.node._process_notes import ReplicaWarning
 from dengine_sm.node._reads import contained
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dengine_sm._base import inputs
 from dengine_sm.application import Application, Machine
-from dengine_sm.conformance._application.suite import MachineTests
+from dengine_sm.application._hosted.conformance.suite import MachineTests
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.contract import Survives
 from dengine_sm.errors import ConfigError

@@ -1,0 +1,1 @@
+"""What the tools of an operator do with the state of a `Machine`."""

@@ -1,0 +1,1 @@
+"""The calls, pages and metrics that a `Machine` adds to the server."""
