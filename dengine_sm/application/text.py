@@ -12,6 +12,7 @@ from inspect import Parameter
 from typing import Any
 
 from dengine_sm._base.json_text import HTTP, dumps, loads
+from dengine_sm._rejected import fields_of
 from dengine_sm.application._doubts import CALLED
 from dengine_sm.application._json.exclusions import without_excluded
 from dengine_sm.application._json.pydantic_rules import is_pydantic
@@ -22,7 +23,7 @@ from dengine_sm.application._machine import Machine
 from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._types import records
 from dengine_sm.application._types.base import Type
-from dengine_sm.application.failures import Rejected, fields_of
+from dengine_sm.application.failures import Rejected, field_types
 
 __all__ = ["describe", "from_json", "json_of", "json_schema", "parse_arguments", "to_json"]
 
@@ -120,8 +121,8 @@ def message_of(error: Rejected) -> str:
 
 def shown_fields(error: Rejected) -> dict[str, Any]:
     """Return the fields of a rejection for `json_of`."""
-    types = error._types()
-    return {name: without_excluded(types[name], one) for name, one in fields_of(error).items()}
+    types = field_types(type(error))
+    return {name: without_excluded(types[name][1], one) for name, one in fields_of(error).items()}
 
 
 def shown_result(call: Operation[Any, Any, Any], result: Any) -> Any:

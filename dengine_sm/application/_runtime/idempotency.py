@@ -9,12 +9,13 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._rejected import is_deploy_pending
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import IDEMPOTENCY_KEYS
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._runtime.calls import Call, caller_of
 from dengine_sm.application._types.wire_compat import canonical, without_zones
-from dengine_sm.application.failures import Rejected, answer_of, is_deploy_pending
+from dengine_sm.application.failures import Rejected, answer_of
 from dengine_sm.storage._overlay import Overlay
 
 _SWEPT_KEYS = 250
