@@ -22,7 +22,7 @@ from pathlib import Path
 
 from benchmarks.measure import command_line, compare
 from dengine_sm import AsyncCustomConnection, CustomConnection, Entry, connect, connect_async
-from dengine_sm.node._lifecycle import snapshot_into
+from dengine_sm._loader.source import snapshot_into
 
 EXAMPLE = Path(__file__).parents[1] / "examples/dengine-sm-sql/dengine_sm_sql.py"
 Database = runpy.run_path(str(EXAMPLE))["Database"]

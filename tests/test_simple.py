@@ -29,8 +29,8 @@ from dengine_sm import (
     StorageError,
     Survives,
 )
+from dengine_sm._loader.source import snapshot_into
 from dengine_sm.config import NodeSection
-from dengine_sm.node._lifecycle import snapshot_into
 from dengine_sm.snapshots import checksum_of
 
 

@@ -23,7 +23,8 @@ from dengine_sm.node import _formats
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory
-from dengine_sm.node._internal import core_of
+from dengine_sm.node._internal import build_as
+from dengine_sm.node._role import Role
 from dengine_sm.snapshots import (
     SnapshotStore,
 )
@@ -50,8 +51,7 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
         await in_thread(_copy_directory, directory, scratch)
         on_copy = attrs.evolve(config, node=attrs.evolve(config.node, data_dir=scratch))
         try:
-            node = NodeBuilder(on_copy).state_machine(machine).build()
-            core_of(node).is_copy = True
+            node = build_as(Role(is_copy=True), NodeBuilder(on_copy).state_machine(machine))
             async with node:
                 async for piece in node.backup():
                     yield piece

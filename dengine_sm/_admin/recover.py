@@ -22,7 +22,7 @@ import attrs
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import Capabilities
-from dengine_sm._loader.source import MachineSource
+from dengine_sm._loader.source import MachineSource, snapshot_into
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.entries import EntryBlock
@@ -39,7 +39,7 @@ from dengine_sm.log._version_entries import first_change
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory, is_first_release, refuse_foreign
-from dengine_sm.node._lifecycle import begin_state, check_formats, snapshot_into, versions_of
+from dengine_sm.node._lifecycle import begin_state, check_formats, versions_of
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._versions import parts
 from dengine_sm.snapshots import SnapshotStore

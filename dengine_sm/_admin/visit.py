@@ -13,12 +13,17 @@ import attrs
 
 from dengine_sm._admin.recover import scratch_for
 from dengine_sm._backup.ownership import read_note
+from dengine_sm._base.format_names import (
+    MachineKind,
+    data_name_in,
+    kind_of,
+)
 from dengine_sm._base.structuring import HIDDEN, masked
-from dengine_sm._history.source import data_name_in
 from dengine_sm.application._internal import stand_in
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._internal import core_of
+from dengine_sm.node._internal import build_as
+from dengine_sm.node._role import Role
 
 VISITOR = "visitor"
 """Names the directory of such a node, and so is a part of the node's name."""
@@ -28,7 +33,7 @@ def machine_for(format: str) -> Any:
     """Return what runs the data of a format without the user's code; None if nothing does."""
     if (data_name := data_name_in(format)) is not None:
         return stand_in(data_name)
-    return "memory" if format.startswith("kv/") else None
+    return "memory" if kind_of(format) is MachineKind.KEY_VALUE else None
 
 
 @asynccontextmanager
@@ -68,6 +73,4 @@ def visiting_in_place(config: NodeConfig, machine: Any) -> Node:
 
 
 def _visitor(config: NodeConfig, machine: Any) -> Node:
-    node = NodeBuilder(config).state_machine(machine).build()
-    core_of(node).is_visitor = True
-    return node
+    return build_as(Role(is_visitor=True), NodeBuilder(config).state_machine(machine))

@@ -15,6 +15,10 @@ import attrs
 
 from dengine_sm._backup.layout import Branch
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.format_names import (
+    as_declared,
+    without_version,
+)
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.files import read_file, storage_errors, write_file
 
@@ -67,11 +71,6 @@ def place_of(directory: Path) -> str:
     """Return the present `Note.place`; device numbers change with a reboot or a mount."""
     with storage_errors(directory, "open"):
         return f"{directory.stat().st_ino}-{(directory / 'log').stat().st_ino}"
-
-
-def kind_of(format: str) -> str:
-    """Return the format of a state machine without its version."""
-    return format.rpartition("/")[0]
 
 
 def read_note(directory: Path) -> Note:
@@ -215,7 +214,9 @@ def _for_takeover(note: Note, newest: Branch, end: tuple[int, ...], format: str 
             "the backup has grown since this directory was restored; its writer may be live. To "
             "take over, stop it, and restore again, or move the directory again"
         )
-    if format is not None and kind_of(newest.format) != kind_of(format):
+    # 0.5.0 stored a custom machine without the prefix that `format` may have.
+    own = () if format is None else (format, as_declared(format))
+    if own and without_version(newest.format) not in map(without_version, own):
         return _refuse(f"the backup has the format {newest.format!r}")
     return Decision(Verdict.BRANCH)
 

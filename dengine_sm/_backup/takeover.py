@@ -18,7 +18,6 @@ from dengine_sm._backup.catalog import LOST
 from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import (
     Note,
-    kind_of,
     place_of,
     read_note,
     takeover_note,
@@ -30,7 +29,13 @@ from dengine_sm._backup.retries import BRIEF_S, READ_S, Patient
 from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import BranchWriter, Source, survey
 from dengine_sm._base import inputs
-from dengine_sm._base.format_names import is_built_in
+from dengine_sm._base.format_names import (
+    MachineKind,
+    as_custom,
+    is_built_in,
+    kind_of,
+    without_version,
+)
 from dengine_sm._base.structuring import HIDDEN, masked
 from dengine_sm.backup import BackupTarget, ObjectExistsError
 from dengine_sm.contract import LogId
@@ -79,7 +84,7 @@ class Takeover:
 
     def check_format(self, formats: Sequence[str]) -> None:
         """Refuse another application's backup, given the formats that the state machine reads."""
-        if kind_of(stored := self._backup.format) not in map(kind_of, formats):
+        if without_version(stored := self._backup.format) not in map(without_version, formats):
             name = self._target.name
             raise ConfigError(f"{name}: has the format {stored!r}, expected {formats[0]!r}")
 
@@ -132,7 +137,7 @@ class Takeover:
         self._open_branch(fence + 1, note.owner, self._backup.parent_at(index))
         write_note(data_dir, note)
         text = "%s: is restored up to position %d, and has taken %s over"
-        if stored.startswith("kv/"):
+        if kind_of(stored) is MachineKind.KEY_VALUE:
             text += (
                 ". If later commits were lost, their revisions and fencing tokens are used again"
             )
@@ -174,7 +179,7 @@ class Takeover:
         for block in self._backup.blocks(LogId(0, self._last.index)):
             self._progress()
             if is_custom and not self._first_format and (change := first_change(block.payloads)):
-                self._first_format = change.old
+                self._first_format = as_custom(change.old)
             self._last = block.last_id
             yield block
 

@@ -1,8 +1,14 @@
-"""Compares the names of snapshot formats, such as `kv/3`: a kind of machine, and a version."""
+"""Reads the names of snapshot formats, such as `kv/3`: the name of a machine, and a version.
+
+Stored data records nothing else about its machine, so tools that run without the code ask
+`kind_of`. A custom machine whose `snapshot_format` looks built-in is stored with a prefix, so that
+they cannot mistake it. Only this module knows the built-in names.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum
 from pathlib import Path
 
 from dengine_sm.errors import (
@@ -11,8 +17,72 @@ from dengine_sm.errors import (
     UpgradeRequiredError,
 )
 
-NEWEST = {"kv": 3, "machine": 2}
-"""Versions of the built-in snapshot formats, for commands that run without a state machine."""
+KEY_VALUE_FORMAT = "kv/3"
+_MACHINE, _CUSTOM = "machine ", "custom machine: "
+
+
+class MachineKind(Enum):
+    """What a state machine is."""
+
+    KEY_VALUE = "key-value"
+    APPLICATION = "application"
+    """A `Machine`, which logs effects."""
+    CUSTOM = "custom"
+    """The node keeps its versions and sessions, and tries its snapshots (NODE-9, NODE-11)."""
+
+
+def kind_of(format: str) -> MachineKind:
+    """Return the kind of machine that has stored data under a format."""
+    if format.startswith("kv/"):
+        return MachineKind.KEY_VALUE
+    return MachineKind.CUSTOM if data_name_in(format) is None else MachineKind.APPLICATION
+
+
+def is_built_in(format: str) -> bool:
+    """Tell whether a stored format is that of the key-value store or of a `Machine`."""
+    return kind_of(format) is not MachineKind.CUSTOM
+
+
+def as_custom(declared: str) -> str:
+    """Return the format that is stored for the `snapshot_format` of a custom machine."""
+    return _CUSTOM + declared if is_built_in(declared) else declared
+
+
+def as_declared(format: str) -> str:
+    """Return the `snapshot_format` that a stored format stands for."""
+    return format.removeprefix(_CUSTOM)
+
+
+def application_format(data_name: str, version: int = 2) -> str:
+    """Return the format of a `Machine`; by default, the one that this release writes."""
+    return f"{_MACHINE}{data_name}/{version}"
+
+
+def data_name_in(format: str) -> str | None:
+    """Return the `data_name` in the format of a `Machine`; None for any other format."""
+    name = without_version(format)
+    return name.removeprefix(_MACHINE) if name.startswith(_MACHINE) else None
+
+
+def without_version(format: str) -> str:
+    """Return the part of a format that names the machine."""
+    return format.rpartition("/")[0]
+
+
+def newest_built_in(format: str) -> str | None:
+    """Return the version of a built-in format that this release writes; None for any other."""
+    if (data_name := data_name_in(format)) is not None:
+        return application_format(data_name)
+    return (
+        KEY_VALUE_FORMAT if without_version(format) == without_version(KEY_VALUE_FORMAT) else None
+    )
+
+
+def rename_advice(stored: str, own: str) -> str:
+    """Return a sentence for a `Machine` that has met the data of another one; else nothing."""
+    if (data_name := data_name_in(stored)) is None or data_name_in(own) is None:
+        return ""
+    return f". A class that was renamed needs data_name={data_name!r}"
 
 
 def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
@@ -20,39 +90,43 @@ def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
 
     A user's own machine may also drop an older version: the node then replays the log.
     """
-    kind, own = name.rpartition("/")[0], readable[0]
-    if name in readable or not kind or kind != own.rpartition("/")[0]:
+    own = readable[0]
+    if own.startswith(_CUSTOM):  # 0.5.0 stored it without the prefix
+        name = as_custom(name)
+    if (
+        name in readable
+        or not (machine := without_version(name))
+        or machine != without_version(own)
+    ):
         return
     text = f"{path}: {_unknown(name, readable)}"
-    if is_older(own, name) and not is_built_in(name):
+    if is_older(own, name) and not newest_built_in(name):
         text += ". This node needs the upgrade"
-        raise UpgradeRequiredError(text, path=path, expected=own, observed=name)
-    if is_built_in(name) or not is_older(name, own):
+        raise UpgradeRequiredError(
+            text, path=path, expected=as_declared(own), observed=as_declared(name)
+        )
+    if newest_built_in(name) or not is_older(name, own):
         raise StorageFormatError(text, path=path)
-
-
-def is_built_in(name: str) -> bool:
-    """Tell whether a format is that of the key-value store or of a `Machine`."""
-    return name.rpartition("/")[0].partition(" ")[0] in NEWEST
 
 
 def is_older(name: str, other: str) -> bool:
     """Tell whether two formats are numbered versions of one machine, and the first is lower."""
-    (kind, _, number), (other_kind, _, other_number) = name.rpartition("/"), other.rpartition("/")
+    kind, _, number = as_declared(name).rpartition("/")
+    other_kind, _, other_number = as_declared(other).rpartition("/")
     are_numbered = kind == other_kind and number.isdecimal() and other_number.isdecimal()
     return are_numbered and int(number) < int(other_number)
 
 
 def check_known(name: str) -> None:
     """Refuse a built-in format of a later release."""
-    kind, _, version = name.rpartition("/")
-    newest = NEWEST.get(kind.partition(" ")[0])
-    if newest and not (version.isdecimal() and int(version) <= newest):
-        raise SnapshotFormatError(_unknown(name, [f"{kind}/{newest}"]))
+    newest = newest_built_in(name)
+    if newest and not (name == newest or is_older(name, newest)):
+        raise SnapshotFormatError(_unknown(name, [newest]))
 
 
 def _unknown(name: str, readable: Sequence[str]) -> str:
+    expected = " or ".join(map(repr, dict.fromkeys(map(as_declared, readable))))
     return (
-        f"has format {name!r}, expected {' or '.join(map(repr, readable))}; use the release that "
-        "wrote it; nothing was changed"
+        f"has format {as_declared(name)!r}, expected {expected}; use the release that wrote it; "
+        "nothing was changed"
     )

@@ -14,13 +14,17 @@ import attrs
 
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.load import backend_source
-from dengine_sm._loader.source import MachineSource, format_of
+from dengine_sm._loader.source import (
+    MachineSource,
+    format_of,
+    install_into,
+    snapshot_into,
+)
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine, Survives
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors, sync_path, sync_tree
 from dengine_sm.node._builder import NodeBuilder
-from dengine_sm.node._lifecycle import snapshot_into
 from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage._identity import states_under
 
@@ -204,7 +208,7 @@ async def _install(
     async with _running(backend, work / "copy") as machine:
         if format_of(machine) != expected.format:
             raise SnapshotError(f"{backend.name!r} does not read the format {expected.format!r}")
-        await machine.apply_snapshot_from_file(expected, snapshot)
+        await install_into(machine, expected, snapshot)
         if backend.survives is not Survives.NOTHING:  # verify what is on disk
             await in_thread(machine.stop)
             await in_thread(machine.start)

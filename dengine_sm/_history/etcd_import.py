@@ -10,6 +10,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from dengine_sm._base.codec import encode
+from dengine_sm._base.format_names import (
+    KEY_VALUE_FORMAT,
+)
 from dengine_sm._history.bolt import Database, Message
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError
@@ -30,7 +33,6 @@ from dengine_sm.snapshots import write_block_stream
 from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, blocks_of, read_rows
 from dengine_sm.users import UNUSABLE_PASSWORD, Permission, User, Users
 
-FORMAT = "kv/3"
 _NO_KEY = b"\0"
 """Outside every range of users' keys. Each kept revision needs a record, also without a change."""
 _MAX_REVISION = 1 << 62
@@ -40,7 +42,7 @@ def _write(directory: Path, state: State, rows: Iterable[tuple[bytes, bytes]]) -
     """Write the bookkeeping and the other rows, which are in key order."""
     blocks = map(encode, blocks_of(heapq.merge([(STATE, state.pack())], rows)))
     checksum = write_block_stream(directory / SNAPSHOT_FILE, blocks, threading.Event())
-    return SnapshotMetadata(state.last_applied, checksum, FORMAT)
+    return SnapshotMetadata(state.last_applied, checksum, KEY_VALUE_FORMAT)
 
 
 def _history(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
@@ -68,8 +70,9 @@ def bump(
     Raises:
         ConfigError: it has no revisions, or the new one is too high.
     """
-    if format != FORMAT:
-        raise ConfigError(f"cannot bump the revision of {format!r}: only {FORMAT!r} has revisions")
+    if format != KEY_VALUE_FORMAT:
+        text = f"cannot bump the revision of {format!r}: only {KEY_VALUE_FORMAT!r} has revisions"
+        raise ConfigError(text)
 
     def rows() -> Iterator[tuple[bytes, bytes]]:
         for keys, values in read_rows(source / SNAPSHOT_FILE):

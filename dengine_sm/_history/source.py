@@ -16,7 +16,13 @@ from typing import Protocol
 
 import attrs
 
-from dengine_sm._base.format_names import is_built_in
+from dengine_sm._base.format_names import (
+    MachineKind,
+    as_custom,
+    data_name_in,
+    is_built_in,
+    kind_of,
+)
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.archive import open_backup, unpack_backup
@@ -114,18 +120,12 @@ class LogRange:
     @property
     def is_key_value(self) -> bool:
         """Whether this is the history of a key-value store."""
-        return self.format.startswith("kv/")
+        return kind_of(self.format) is MachineKind.KEY_VALUE
 
     @property
     def data_name(self) -> str | None:
         """The `data_name` of the application; None for any other state machine."""
         return data_name_in(self.format)
-
-
-def data_name_in(format: str) -> str | None:
-    """Return the `data_name` in the format of an application; None for any other format."""
-    kind, _, name = format.rpartition("/")[0].partition(" ")
-    return name if kind == "machine" else None
 
 
 def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogRange:
@@ -184,7 +184,7 @@ def _first_format(source: Source) -> str:
         with _despite_damage():
             for block in source.blocks(LogId.ZERO):
                 if change := first_change(block.payloads):
-                    return change.old
+                    return as_custom(change.old)
     return source.format
 
 

@@ -8,9 +8,16 @@ from pathlib import Path
 
 import attrs
 
+from dengine_sm._base.format_names import (
+    as_custom,
+    as_declared,
+    is_built_in,
+)
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._loader.traits import traits_of
 from dengine_sm.contract import (
+    SnapshotMetadata,
     StateMachine,
     Survives,
     destroy_method,
@@ -91,10 +98,31 @@ class MachineSource:
 
 
 def format_of(machine: StateMachine) -> str:
-    """Return what a machine calls the format of its snapshots."""
+    """Return the format under which a machine's data is stored; see `format_names.py`."""
     name: str = getattr(machine, "snapshot_format", "")
-    return name
+    return as_custom(name) if is_built_in(name) and traits_of(machine).is_custom else name
 
 
 def formats_of(machine: StateMachine) -> list[str]:
-    return [format_of(machine), *getattr(machine, "readable_formats", ())]
+    """Return the stored formats that a machine reads; it writes the first."""
+    names = [getattr(machine, "snapshot_format", ""), *getattr(machine, "readable_formats", ())]
+    if any(map(is_built_in, names)) and traits_of(machine).is_custom:
+        return [*dict.fromkeys([*map(as_custom, names), *names])]  # 0.5.0 stored no prefix
+    return names
+
+
+def as_machine_sees(metadata: SnapshotMetadata) -> SnapshotMetadata:
+    """Return stored metadata with the `snapshot_format` that its machine has declared."""
+    return attrs.evolve(metadata, format=as_declared(metadata.format))
+
+
+async def install_into(machine: StateMachine, metadata: SnapshotMetadata, directory: Path) -> None:
+    """Fill an empty machine from a stored snapshot."""
+    await machine.apply_snapshot_from_file(as_machine_sees(metadata), directory)
+
+
+async def snapshot_into(directory: Path, machine: StateMachine) -> SnapshotMetadata:
+    """Write the state of a machine that applies nothing meanwhile into an empty directory."""
+    last = machine.last_applied()
+    checksum = await machine.generate_snapshot_data(directory, last)
+    return SnapshotMetadata(last, checksum, format_of(machine))

@@ -20,7 +20,10 @@ from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import awaited
 from dengine_sm._loader.capabilities import length_of
-from dengine_sm._loader.source import format_of
+from dengine_sm._loader.source import (
+    format_of,
+    install_into,
+)
 from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
 from dengine_sm.contract import (
     Entry,
@@ -388,7 +391,7 @@ class _MachineRun(_Run):
         self._begin("apply_snapshot_from_file")
         other = await self._start(self._new_machine("second"))
         self.shares_state = _share_state(machine, other)
-        await other.apply_snapshot_from_file(SnapshotMetadata(_LAST, checksum, format), snapshot)
+        await install_into(other, SnapshotMetadata(_LAST, checksum, format), snapshot)
         self._check_last(other, "a snapshot", "SNAP-2")
         await self._stop()
         self._begin("starting again")

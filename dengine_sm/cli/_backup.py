@@ -13,6 +13,10 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
+from dengine_sm._base.format_names import (
+    MachineKind,
+    kind_of,
+)
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.cli import _exit_codes
@@ -249,7 +253,7 @@ _bump_option = click.option(
 
 
 def _warn_of_old_revisions(format: str, remedy: str) -> None:
-    if format.startswith("kv/"):
+    if kind_of(format) is MachineKind.KEY_VALUE:
         click.echo(
             "warning: if the store was changed after this backup, its revisions are used again: "
             f"fencing tokens repeat, and watchers miss changes. To prevent that, {remedy} with "

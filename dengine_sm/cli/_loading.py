@@ -8,6 +8,11 @@ import attrs
 
 from dengine_sm._base import inputs
 from dengine_sm._base.defaults import is_given
+from dengine_sm._base.format_names import (
+    MachineKind,
+    as_declared,
+    kind_of,
+)
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._loader.load import ON
 from dengine_sm.config import NodeConfig, StateMachineSection
@@ -21,6 +26,7 @@ class MissingCodeError(ConfigError):
     """A command cannot tell which state machine its target needs."""
 
     def __init__(self, place: object, format: str) -> None:
+        format = as_declared(format)
         what = f"has the format {format!r}" if format else "does not name its state machine"
         super().__init__(
             f"{place} {what}, and no process on this computer has it open with `connect`; give as "
@@ -64,7 +70,7 @@ def machine_of_copy(config: NodeConfig, machine: str | None) -> tuple[NodeConfig
     config, chosen = machine_of_stopped(config, machine)
     format = next(iter(stored_formats(config.node.data_dir).values()), "")
     is_installed = chosen == stored_by(config.node.data_dir).partition(ON)[0]
-    if machine is None and format.startswith("machine ") and not is_installed:
+    if machine is None and kind_of(format) is MachineKind.APPLICATION and not is_installed:
         return config, machine_for(format)
     is_named = machine is not None or is_installed or is_given(config.state_machine.backend)
     if format and not is_named and machine_for(format) is None:

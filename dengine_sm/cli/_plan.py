@@ -11,6 +11,9 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._base.format_names import (
+    application_format,
+)
 from dengine_sm._connect.target import Directory, history_in
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.application import Machine
@@ -100,16 +103,12 @@ def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
         return found
     with ExitStack() as stack:
         log_range, scratch = _read(stack, ask, machine, cls.data_name)
-        if recorded is None and log_range.format == _format_of(cls.data_name):
+        if recorded is None and log_range.format == application_format(cls.data_name):
             with progress_bar("reading") as advance:
                 filtered = excerpt_of(log_range, advance)
             if found := unless_left_out(filtered, check):
                 return found
         return check(stack.enter_context(rows_of(log_range, scratch, cls)))
-
-
-def _format_of(data_name: str) -> str:
-    return f"machine {data_name}/2"
 
 
 def _recorded(target: Target, data_name: str) -> tuple[Excerpt | None, str]:
@@ -123,7 +122,7 @@ def _recorded(target: Target, data_name: str) -> tuple[Excerpt | None, str]:
             TemporaryDirectory(prefix="dengine-sm-") as scratch,
             source_of(target, Path(scratch)) as source,
         ):
-            if source.format == _format_of(data_name):
+            if source.format == application_format(data_name):
                 return recorded_excerpt(source), branch_note(source)
     return None, ""
 

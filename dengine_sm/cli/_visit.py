@@ -19,6 +19,11 @@ import click
 from dengine_sm._admin.restore import restore_range
 from dengine_sm._admin.visit import VISITOR, machine_for, visiting, visiting_in_place
 from dengine_sm._base.defaults import is_given
+from dengine_sm._base.format_names import (
+    MachineKind,
+    data_name_in,
+    kind_of,
+)
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment
@@ -27,7 +32,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.host import private_server
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
-from dengine_sm._history.source import LogRange, data_name_in, range_of
+from dengine_sm._history.source import LogRange, range_of
 from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind, Location
 from dengine_sm.application import Machine
@@ -246,7 +251,7 @@ def _in_place(
     if machine_for(format) is None and not (has_settings or machine):
         raise MissingCodeError(data, format)  # the options of a custom machine are not stored
     config, chosen = machine_of_stopped(config, None)
-    if format.startswith("kv/") and machine is None:
+    if kind_of(format) is MachineKind.KEY_VALUE and machine is None:
         return visiting_in_place(config, stored or chosen)
     if storage := stored.partition(ON)[2]:  # also if it is not installed, which is then the error
         section = attrs.evolve(config.state_machine, storage=storage)

@@ -13,7 +13,12 @@ import attrs
 
 from dengine_sm._base.codec import decode
 from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.format_names import (
+    KEY_VALUE_FORMAT,
+    MachineKind,
+)
 from dengine_sm._base.signatures import offered
+from dengine_sm._loader.traits import Traits
 from dengine_sm.contract import (
     OLDEST_CONTRACT_VERSION,
     ApplyResult,
@@ -99,7 +104,8 @@ class KeyValueStateMachine(MachineOnEngine):
         options: limits that this node asks for.
     """
 
-    snapshot_format = "kv/3"
+    __traits__ = Traits(MachineKind.KEY_VALUE)
+    snapshot_format = KEY_VALUE_FORMAT
     has_fast_get = True
     repeats_settings = False
     """Nodes with different limits would overwrite each other's every minute."""

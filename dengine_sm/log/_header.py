@@ -12,7 +12,12 @@ from typing import NamedTuple
 
 import attrs
 
-from dengine_sm._base.format_names import is_built_in, is_older
+from dengine_sm._base.format_names import (
+    is_built_in,
+    is_older,
+    newest_built_in,
+    rename_advice,
+)
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CommitLogError, ConfigError
@@ -44,7 +49,7 @@ class Applicant:
 
     def is_too_old_for(self, format: str) -> bool:
         """Tell whether a later release has written its data in this format."""
-        return is_built_in(format) and is_older(self.formats[0], format)
+        return bool(newest_built_in(format)) and is_older(self.formats[0], format)
 
 
 class Found(NamedTuple):
@@ -113,9 +118,8 @@ def check_name(header: Header, applicant: Applicant, store: LogStore, format: st
     text = f"{store.name} holds the data of {name!r}, but this process runs {own!r}. "
     text += f"To give it a log of its own, {own_log_hint(store)}"
     is_certain = bool(format) or header.origin != Origin.EARLIER
-    if name.startswith("machine ") and own.startswith("machine "):
-        text += f". A class that was renamed needs data_name={name.partition(' ')[2]!r}"
-    elif not (is_built_in(f"{name}/") or is_built_in(f"{own}/")):
+    text += rename_advice(f"{name}/", f"{own}/")
+    if not (is_built_in(f"{name}/") or is_built_in(f"{own}/")):
         if name == UNNAMED:  # a seed knows no class
             return
         if name.startswith(UNNAMED):

@@ -10,7 +10,6 @@ import asyncio
 import hashlib
 import logging
 import math
-import re
 import secrets
 import time
 from collections import deque
@@ -22,6 +21,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dengine_sm._base.clock import LogClock
+from dengine_sm._base.format_names import (
+    is_built_in,
+    newest_built_in,
+)
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
@@ -84,8 +87,6 @@ _ANSWER_S = 2.0
 """For announcing and describing, which are not repeated."""
 _ROLL_CALL_S = 4.0
 """Longer than a node that is gone still counts as a member."""
-_TOLD_WITHOUT_FORMAT = re.compile(r"kv/3|machine .*/2")
-"""Nodes of 0.4.0 tell and compare the bare checksums of these snapshots."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -714,9 +715,10 @@ class SharedLog:
 
     def _comparable(self, metadata: SnapshotMetadata) -> bytes:
         """Return what is equal for equal states (SNAP-3); nothing if the checksum is not."""
-        if _TOLD_WITHOUT_FORMAT.fullmatch(format := metadata.format):
+        # Nodes of 0.4.0 tell and compare the bare checksums of today's built-in formats.
+        if (format := metadata.format) == newest_built_in(format):
             return metadata.checksum
-        if format == self._reproducible_format or format.startswith(("kv/", "machine ")):
+        if format == self._reproducible_format or is_built_in(format):
             return metadata.checksum + f"{format}.".encode()
         return b""
 

@@ -12,8 +12,9 @@ import logging
 import math
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Coroutine
 from contextlib import nullcontext, suppress
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -26,6 +27,7 @@ from dengine_sm._loader.capabilities import Capabilities, is_reproducible
 from dengine_sm._loader.load import checked_log
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_log
+from dengine_sm._loader.traits import Traits, traits_of
 from dengine_sm._locations.log_urls import is_cache, make_private
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import (
@@ -37,7 +39,6 @@ from dengine_sm.contract import (
     SupportsTasks,
     TaskRunner,
 )
-from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     CommitLogError,
     DataLossError,
@@ -79,13 +80,13 @@ from dengine_sm.node._auto_restore import (
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._excerpts import Excerpts
-from dengine_sm.node._head_start import HeadStart
 from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._process_notes import CheckNote
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
+from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._shipped import Shipped
 from dengine_sm.node._snapshotter import Snapshotter
 from dengine_sm.node._upgrade import Upgrade
@@ -114,31 +115,10 @@ class NodeCore:
         log: CommitLog,
         config: NodeConfig,
         clock: Clock,
-        *,
+        role: Role = DEFAULT_ROLE,
         shutdown_event: asyncio.Event | None = None,
     ) -> None:
-        self._shutdown_event = shutdown_event
-        self._processes: object = None
-        self.is_copy = False
-        """A node on a copy of a directory neither deploys nor runs timers; set before the start."""
-        self.is_visitor = False
-        """A tool's node commits only what it is asked to; set before the start.
-
-        It offers and deploys no schema or settings, runs no timer, task or maintenance, and
-        deletes history only for a purge.
-        """
-        self.history: Callable[[], HistorySection] = lambda: config.history
-        """Returns what is retained; may be replaced before the start."""
-        self.keep_history: Callable[[HistorySection], None] = lambda history: None
-        """Is given the retention that a restore has found; may be replaced before the start."""
-        self.schema = b""
-        """A digest of the schema of a `Machine`; set before the start."""
-        self.known_log = ""
-        """The identity of the shared log that this process has used; may be set before a start."""
-        self.head_start: Callable[[], HeadStart | None] = lambda: None
-        """Is asked once the directory is locked; may be replaced before the start."""
-        self.on_applied: Callable[[EntryBlock], None] | None = None
-        """Is called with the entries of each applied chunk; set before the start."""
+        self.role, self._shutdown_event = role, shutdown_event
         self.config = config
         self.source = source
         self.log = log
@@ -147,6 +127,9 @@ class NodeCore:
         self.directory = DataDirectory(config.node.data_dir, is_cache=is_cache(config))
         check_setting(config, has_own_log := is_embedded(log, self.directory.path))
         checked_target(config, has_own_log)
+        if role.processes is not None and (files := offered(log, SupportsLocalFiles)) is not None:
+            # Under `connect`, only a public server has other work for the event loop.
+            files.may_block = not config.server.enabled
         self._store = SnapshotStore(self.directory.snapshots)
         self._clock_source = clock
         self.cluster_id = 1
@@ -157,13 +140,25 @@ class NodeCore:
         self.stopped.set()
         self.applier.fail(self.refusal())
 
+    @cached_property
+    def traits(self) -> Traits:
+        """What kind of machine the node runs."""
+        return traits_of(self.source.sample())
+
+    @cached_property
+    def _schema(self) -> bytes:
+        return self.traits.schema() if self.config.backup.auto_restore else b""
+
+    def _history(self) -> HistorySection:
+        return self.role.history() if self.role.history else self.config.history
+
     def _renew(self) -> None:
         """Make new parts for a start: the previous ones belong to another event loop."""
         self._loop, self.pid = running_loop(), os.getpid()
         self.clock = LogClock(self._clock_source)
         self.manager = MachineManager(self.source, self.directory, self._store, self.log)
         self._fence: Fence | None = None
-        if self.config.backup.auto_restore and not (self.is_copy or self.is_visitor):
+        if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
             self._fence = Fence(self.log, lambda: self.shipper, self.directory.path)
         self.proposer = Proposer(cast("CommitLog", self._fence or self.log))
         self.committer: Committer | None = None
@@ -173,7 +168,7 @@ class NodeCore:
         self.applier = Applier(
             self.manager, self.log, self.proposer, self.directory.path, self._spawn
         )
-        self.applier.on_applied = self.on_applied
+        self.applier.on_applied = self.role.on_applied and partial(self.role.on_applied, self.log)
         self.reads = Reads(self.manager, self.applier, self.log, self.running, self.clock)
         self._upgrade: Upgrade | None = None
         self.snapshotter = Snapshotter(
@@ -182,15 +177,15 @@ class NodeCore:
             self.log,
             self._store,
             min_log_bytes=self.config.snapshot.min_log_bytes,
-            history=self.history,
+            history=self._history,
             on_damage=self.applier.on_damage,
-            is_visitor=self.is_visitor,
+            is_visitor=self.role.is_visitor,
         )
         self.excerpts = Excerpts(
             self.manager, self.log, self.proposer, self.applier, self.snapshotter
         )
         parts = self.directory, self.log, self.snapshotter, self.applier
-        shipped = Shipped(*parts, lambda: settings_of(self.schema, self.history()))
+        shipped = Shipped(*parts, lambda: settings_of(self._schema, self._history()))
         self.shipper = Shipper(self.config.backup, shipped)
         self.snapshotter.purgeable = self.shipper.purgeable
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -223,13 +218,13 @@ class NodeCore:
                 config.backup.target,
                 self.directory,
                 self.source,
-                self.schema,
+                self._schema,
                 self._try_start,
-                self.keep_history,
+                self.role.keep_history,
             )
         await self.manager.open_directory(config.node.require_data, self._clock_source.wall_ms())
-        await check_log_identity(config, self.log, self.directory, self.known_log)
-        if not self.is_copy:
+        await check_log_identity(config, self.log, self.directory, self.role.known_log)
+        if not self.role.is_copy:
             await self.shipper.open()
         if self._fence is not None:
             self._fence.check()
@@ -237,7 +232,7 @@ class NodeCore:
         check_log(type(self.log).__name__, self.log, is_open=True)
         await in_thread(self._store.open)
         await in_thread(self.snapshotter.open)
-        await self.manager.open(self.head_start())
+        await self.manager.open(self.role.head_start())
         if self.shared is None:
             self.cluster_id = await in_thread(self.directory.cluster_id)
         elif (identified := offered(self.shared, SupportsClusterId)) is not None:
@@ -271,13 +266,13 @@ class NodeCore:
         self.proposer.resume()
         self.proposer.accept()
         has_upgraded = await self._unless_failed(self._change_version())
-        if not self.is_visitor:
+        if not self.role.is_visitor:
             await self._unless_failed(self._commit_settings())
         await self._unless_failed(self._start_evaluator())
         naming = offered(self.log, SupportsFormatName)
-        if naming and config.log.url and not self.is_visitor:
+        if naming and config.log.url and not self.role.is_visitor:
             await self._unless_failed(naming.name_format(format_of(self.running().machine)))
-        if not self.is_visitor:
+        if not self.role.is_visitor:
             self._start_background_work()
         await self.shipper.start(format_of(self.running().machine))
         if self._fence is not None:
@@ -294,7 +289,7 @@ class NodeCore:
         """Bring the log to the version of a custom machine; a tool leaves a shared log as it is."""
         if self._upgrade is None:
             return False
-        if self.is_visitor or (self.is_copy and self.shared is not None):
+        if self.role.is_visitor or (self.role.is_copy and self.shared is not None):
             self._upgrade.refrain()
             return False
         return await self._upgrade.run(self.directory.reached.index)
@@ -302,10 +297,10 @@ class NodeCore:
     def _start_background_work(self) -> None:
         if self.running().settings_command and self.running().repeats_settings:
             self._spawn(self._repeat_settings())
-        if not self.is_copy:
+        if not self.role.is_copy:
             self.excerpts.start()
         self._spawn(self.snapshotter.run(self.excerpts.record_if_due))
-        if not (self.is_copy and self.manager.evaluates):
+        if not (self.role.is_copy and self.manager.evaluates):
             self._spawn(_timer.run_timer(self.applier, self.front.propose_many, self.clock))
 
     async def _try_start(self, data_dir: Path) -> None:
@@ -345,7 +340,7 @@ class NodeCore:
     async def _start_evaluator(self) -> None:
         if (open_evaluator := self.running().open_evaluator) is None:
             return
-        if self.is_copy:
+        if self.role.is_copy:
             self.applier.at_mark = self.snapshotter.at_mark
             return
         context = NodeContext(
@@ -359,18 +354,18 @@ class NodeCore:
             is_rebuilding=lambda: self.manager.is_rebuilding,
             wait_applied=self._wait_for_others,
             repair=self.applier.repair,
-            processes=self._processes,
+            processes=self.role.processes,
             members=self.members,
             reaches_log=self._reaches_log,
             show_check=CheckNote(self.directory.path).show,
             runs_tasks=self.config.node.run_tasks,
-            is_visitor=self.is_visitor,
+            is_visitor=self.role.is_visitor,
         )
         self.front = self.committer = Committer(open_evaluator(context))
         index = await self.committer.evaluator.start()
         self.applier.at_mark = self.snapshotter.at_mark
         self._committing = self._spawn(self.committer.run())
-        if self.is_visitor:
+        if self.role.is_visitor:
             return
         covering = self._spawn(self.snapshotter.cover(index))
         if self.shared is None:  # the snapshot of a cluster waits for the other nodes
@@ -484,7 +479,7 @@ class NodeCore:
         await self._close()
 
     async def _leave_snapshot(self) -> None:
-        if self._upgrade is None or self.is_copy:
+        if self._upgrade is None or self.role.is_copy:
             return
         try:
             async with (
@@ -504,7 +499,7 @@ class NodeCore:
                 self.committer.refuse(self.refusal())
                 await self.committer.drain()
             has_deadline = self.applier.next_deadline() < math.inf
-            if has_deadline and not (self.manager.is_rebuilding or self.is_visitor):
+            if has_deadline and not (self.manager.is_rebuilding or self.role.is_visitor):
                 with suppress(DEngineError):
                     await self.proposer.propose(b"")
             if self.shared is not None and not self.outage:
@@ -629,13 +624,6 @@ class NodeCore:
         return "" if log is None else log.outage
 
     # For the servers and tools of this package
-
-    def share(self, processes: object) -> None:
-        """Before the start, tell the evaluator of the processes that call the node."""
-        self._processes = processes
-        if (log := offered(self.log, SupportsLocalFiles)) is not None:
-            # Only a public server has other work for the event loop.
-            log.may_block = not self.config.server.enabled
 
     async def local_revisions(self) -> tuple[int, int]:
         """Return `Node.revisions` as far as this node has applied the log."""

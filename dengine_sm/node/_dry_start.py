@@ -8,6 +8,9 @@ from pathlib import Path
 
 from dengine_sm._backup.shipper import checked_target, is_embedded
 from dengine_sm._base import inputs
+from dengine_sm._base.format_names import (
+    MachineKind,
+)
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.node._core import NodeCore
@@ -34,7 +37,7 @@ def _check_directory(core: NodeCore) -> None:
         return
     core.directory.check_required(core.config.node.require_data)
     # `run --machine` may put an application on a key-value backend, whose format then differs.
-    core.manager.check_directory(has_machine=not core.source.formats()[0].startswith("kv/"))
+    core.manager.check_directory(has_machine=core.traits.kind is not MachineKind.KEY_VALUE)
 
 
 def _check_backup(core: NodeCore) -> None:

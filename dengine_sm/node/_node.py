@@ -15,7 +15,10 @@ from typing import Self
 
 from dengine_sm._base.clock import Clock
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.source import MachineSource
+from dengine_sm._loader.source import (
+    MachineSource,
+    as_machine_sees,
+)
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError
@@ -23,6 +26,7 @@ from dengine_sm.log.contract import CommitLog
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._key_value import KeyValueMethods
 from dengine_sm.node._proposals import ProposalMethods
+from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._status import StatusMethods
 from dengine_sm.snapshots import send_files
 
@@ -42,9 +46,10 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
         clock: Clock,
         *,
         shutdown_event: asyncio.Event | None = None,
+        _role: Role = DEFAULT_ROLE,
     ) -> None:
         self.config = config
-        self._core = NodeCore(source, log, config, clock, shutdown_event=shutdown_event)
+        self._core = NodeCore(source, log, config, clock, _role, shutdown_event)
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -102,7 +107,7 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
             StorageError, SnapshotError: nothing was published; the node goes on.
         """
         self._core.running_here()
-        return (await self._core.snapshotter.take()).metadata
+        return as_machine_sees((await self._core.snapshotter.take()).metadata)
 
     async def backup(self) -> AsyncGenerator[bytes]:
         """Take a snapshot, and yield it as a tar archive, for `dengine-sm restore`.

@@ -15,7 +15,11 @@ from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._base.ticks import until_tick
 from dengine_sm._loader.capabilities import length_of
-from dengine_sm._loader.source import MachineSource, format_of
+from dengine_sm._loader.source import (
+    MachineSource,
+    as_machine_sees,
+    format_of,
+)
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import SnapshotMetadata, StateMachine
 from dengine_sm.errors import (
@@ -371,7 +375,7 @@ class Snapshotter:
             if self._shared is not None:
                 await self._shared.publish_snapshot(self.newest.metadata, self.newest.directory)
             if present := self._manager.machine:  # a rebuilt one may have replaced the other
-                present.update_last_snapshot_metadata(metadata)
+                present.update_last_snapshot_metadata(as_machine_sees(metadata))
                 # A crash must not leave a state that the log begins behind.
                 await present.flush_async()
                 await self._manager.save_sessions()  # nor a session table

@@ -12,6 +12,7 @@ import attrs
 from dengine_sm._backup.shipper import BackupStatus
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.signatures import offered
+from dengine_sm._loader.source import as_machine_sees
 from dengine_sm.contract import LogId, ReadConsistency, SnapshotMetadata
 from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsDivergence, SupportsSyncTimes
@@ -194,7 +195,7 @@ class StatusMethods:
             last_applied=core.applier.applied,
             commit_index=core.log.last_log_id.index,
             first_index=0 if core.stopped.is_set() else core.log.first_index,
-            snapshot=newest.metadata if newest else None,
+            snapshot=as_machine_sees(newest.metadata) if newest else None,
             failure=None if core.failure is None else str(core.failure),
             last_log_id=core.log.last_log_id,
             in_flight=core.front.pending,

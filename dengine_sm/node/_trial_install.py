@@ -11,12 +11,18 @@ from pathlib import Path
 
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import is_reproducible, length_of
-from dengine_sm._loader.source import MachineSource, format_of
+from dengine_sm._loader.source import (
+    MachineSource,
+    format_of,
+    formats_of,
+    install_into,
+    snapshot_into,
+)
 from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import CorruptionError, SnapshotError
 from dengine_sm.files import is_full_disk, make_directory
-from dengine_sm.node._lifecycle import OVERWRITTEN, MachineManager, snapshot_into
+from dengine_sm.node._lifecycle import OVERWRITTEN, MachineManager
 from dengine_sm.snapshots import PublishedSnapshot
 
 _SPARE_BYTES = 32 << 20
@@ -156,7 +162,7 @@ async def _install(
     machine: StateMachine, snapshot: PublishedSnapshot, scratch: Path, length: int | None
 ) -> None:
     metadata, own = snapshot.metadata, format_of(machine)
-    if metadata.format not in (own, *getattr(machine, "readable_formats", ())):
+    if metadata.format not in formats_of(machine):
         raise SnapshotError(
             f"it has format {metadata.format!r}, which {own!r} does not list in readable_formats"
         )
@@ -165,7 +171,7 @@ async def _install(
     for path in await in_thread(snapshot.files):
         await in_thread(shutil.copyfile, path, copy / path.name)
     empty_len = await in_thread(length_of, machine)
-    await machine.apply_snapshot_from_file(metadata, copy)
+    await install_into(machine, metadata, copy)
     if (applied := machine.last_applied()) != metadata.last_included:
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
     # Only "still empty" is certain: a `len()` may be an estimate, and equal states may save apart.

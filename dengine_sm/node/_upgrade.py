@@ -14,7 +14,10 @@ from contextlib import suppress
 
 import attrs
 
-from dengine_sm._base.format_names import is_older
+from dengine_sm._base.format_names import (
+    as_declared,
+    is_older,
+)
 from dengine_sm._base.signatures import offered
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown
@@ -94,7 +97,7 @@ class Upgrade:
         """Tell whether an earlier start may have ended between the entry and its snapshot."""
         own = self._versions.own
         if newest is not None:
-            return newest.format != own and not is_older(own, newest.format)
+            return as_declared(newest.format) != own and not is_older(own, newest.format)
         return bool(self._applier.applied.index) and is_older(f"{own.rpartition('/')[0]}/1", own)
 
     async def leave_snapshot(self) -> None:
@@ -124,7 +127,7 @@ class Upgrade:
         newest = await log.newest_published()
         # One after the entry counts even without a replay: the other nodes have continued from it.
         needed = index if versions.replayed else index + 1
-        if newest and newest.last_included.index >= needed and newest.format in versions.readable:
+        if newest and newest.last_included.index >= needed and versions.reads(newest.format):
             self._superseded_at = index
             raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
 

@@ -10,7 +10,10 @@ import logging
 from collections.abc import Callable
 from itertools import pairwise
 
-from dengine_sm._base.format_names import is_older
+from dengine_sm._base.format_names import (
+    as_declared,
+    is_older,
+)
 from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageFormatError, UpgradeRequiredError
@@ -36,16 +39,23 @@ class Versions:
         self.alike = {self.own, *getattr(machine, "same_commands_as", ())}
         self._must_list = isinstance(machine, SimpleStateMachine)
         """Other machines replay an unlisted version with a warning, as they did in 0.4.0."""
-        self._recorded, self._named = recorded, named
+        self._recorded, self._stored_name = recorded and as_declared(recorded), named
         self.is_serving = False
         """Whether the node has brought the log to its own version, and takes commands."""
         self.begin(None)
 
     def begin(self, format: str | None) -> None:
         """Continue after a state of a version; None for the empty state, which has none."""
-        self._known, self._has_changed = format, False
+        self._known, self._has_changed = format and as_declared(format), False
         self.replayed: dict[str, tuple[int, int]] = {}
         """The first and last index of the commands of other versions that this code has applied."""
+
+    def _named(self) -> str | None:
+        return (name := self._stored_name()) and as_declared(name)
+
+    def reads(self, stored: str) -> bool:
+        """Tell whether this code lists the format of a stored snapshot as readable."""
+        return as_declared(stored) in self.readable
 
     @property
     def is_foreign(self) -> bool:

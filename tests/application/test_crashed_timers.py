@@ -24,6 +24,8 @@ from dengine_sm.application._tasks import admin
 from dengine_sm.application.failures import CommandFailed
 from dengine_sm.cli import _jobs
 from dengine_sm.contract import ApplyResult, Outcome
+from dengine_sm.node._internal import build_as
+from dengine_sm.node._role import Role
 from dengine_sm.storage._overlay import Overlay
 
 errors = {}
@@ -339,8 +341,7 @@ async def test_a_crashed_timer_needs_its_version_until_it_has_run(tmp_path):
         await node.execute(code.NewShop.remind)
         assert (await node.describe_machine())["oldest_needed"] == 1
 
-    visitor = builder(code.NewShop, tmp_path).clock(clock).build()
-    visitor._core.is_visitor = True
+    visitor = build_as(Role(is_visitor=True), builder(code.NewShop, tmp_path).clock(clock))
     async with visitor:
         assert await order(visitor, "retry", 1) == ""
         assert (await visitor.describe_machine())["oldest_needed"] == 1

@@ -12,6 +12,7 @@ from dengine_sm import NotRunningError, ProposalOutcomeUnknown, Survives
 from dengine_sm.errors import ConfigError, UpgradeRequiredError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._role import Role
 
 pytestmark = pytest.mark.slow
 both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
@@ -21,8 +22,7 @@ both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 async def start(tmp_path):
     async def start(name, machine, *, is_visitor=False):
         log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
-        node = node_of(machine, tmp_path / name, log)
-        core_of(node).is_visitor = is_visitor
+        node = node_of(machine, tmp_path / name, log, Role(is_visitor=is_visitor))
         stack.push_async_callback(crash, node)  # which is faster than a stop
         await node.start()
         return node

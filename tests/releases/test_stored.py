@@ -24,7 +24,7 @@ from dengine_sm._admin.recover import go_on, survey
 from dengine_sm._admin.restore import restore
 from dengine_sm._admin.verify import check_backup, verify_directory
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.format_names import NEWEST
+from dengine_sm._base.format_names import KEY_VALUE_FORMAT, application_format
 from dengine_sm._compat.stored import directory
 from dengine_sm._compat.stored.convert import convert
 from dengine_sm._loader.load import backend_source
@@ -440,5 +440,5 @@ async def test_a_machine_reads_the_older_formats_that_it_declares(stored):
 def test_verify_knows_the_formats_that_the_built_in_machines_write():
     machine = NodeBuilder().state_machine(NewRaffle).source()
 
-    assert FILE.formats()[0] == f"kv/{NEWEST['kv']}"
-    assert machine.formats()[0] == f"machine Raffle/{NEWEST['machine']}"
+    assert FILE.formats()[0] == KEY_VALUE_FORMAT == "kv/3"
+    assert machine.formats()[0] == application_format("Raffle") == "machine Raffle/2"

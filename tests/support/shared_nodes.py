@@ -8,6 +8,8 @@ from itertools import count
 from conformance.stores import Unsynced
 
 from dengine_sm.log.shared import SharedLog
+from dengine_sm.node._internal import build_as
+from dengine_sm.node._role import Role
 from support.applications import builder
 
 
@@ -21,8 +23,7 @@ class Cluster:
         data_dir = self.directory / f"node-{next(self._numbers)}"
         log = SharedLog(data_dir / "log", Unsynced(self.directory / "log.db"), timeout_s=10)
         building = builder(machine, data_dir).commit_log(log)
-        node = (building.clock(clock) if clock else building).build()
-        node._core.is_visitor = is_visitor
+        node = build_as(Role(is_visitor=is_visitor), building.clock(clock) if clock else building)
         await node.start()
         self.nodes.append(node)
         return node

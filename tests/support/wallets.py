@@ -13,7 +13,8 @@ from dengine_sm import (
     Survives,
 )
 from dengine_sm.config import NodeSection
-from dengine_sm.node._internal import core_of
+from dengine_sm.node._internal import build_as, core_of
+from dengine_sm.node._role import DEFAULT_ROLE
 from dengine_sm.snapshots import checksum_of
 
 
@@ -74,9 +75,9 @@ def wallet(version, survives=Survives.NOTHING, **members):
     return type("Wallet", (Wallet,), {**declared, "survives": survives, **members})
 
 
-def node_of(machine, path, log="embedded", **sections):
+def node_of(machine, path, log="embedded", role=DEFAULT_ROLE, **sections):
     config = NodeConfig(node=NodeSection(data_dir=path), **sections)
-    return NodeBuilder(config).state_machine(machine).commit_log(log).build()
+    return build_as(role, NodeBuilder(config).state_machine(machine).commit_log(log))
 
 
 async def rows(node):

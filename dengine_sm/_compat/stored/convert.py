@@ -15,11 +15,12 @@ from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_thread
 from dengine_sm._compat.stored import archive
 from dengine_sm._compat.stored.kv import NEW_FORMAT, OLD_FORMAT, KeyValueReplay
+from dengine_sm._loader.source import snapshot_into
 from dengine_sm.contract import SnapshotMetadata, StateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, SnapshotError
 from dengine_sm.files import remove_directory
-from dengine_sm.node._lifecycle import MachineSource, snapshot_into
+from dengine_sm.node._lifecycle import MachineSource
 from dengine_sm.snapshots import ByteStream, PublishedSnapshot, SnapshotStore, checksum_of
 
 logger = logging.getLogger("dengine_sm.upgrade")

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import aclosing, closing, suppress
 from operator import attrgetter
 from typing import Any
 
@@ -15,10 +16,13 @@ from dengine_sm.application._model.migration import Declarations, Outline, Targe
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.state import ApplicationState
-from dengine_sm.contract import Entry, LogId
+from dengine_sm.contract import Entry
+from dengine_sm.log.contract import CommitLog, Committed, PurgedError
 from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._rows import STATE
 
+_READ_S = 30.0
+"""A shared log that has lost entries would be followed for ever."""
 _stamp_of = attrgetter("term", "index", "time_ms", "elapsed_ms")
 
 
@@ -67,20 +71,12 @@ class HeadStart:
                 self._rehearsal.changes(rows, target, report)
         self._copy = copy
 
-    @property
-    def rows_reach(self) -> LogId | None:
-        """The last entry in the copy, if `fill` can hand that over."""
-        return self._copy.progress.last_applied if type(self._copy) is ApplicationState else None
-
-    @property
-    def check_reaches(self) -> int | None:
-        """The index up to which the check knows the changed rows; None if there is no check."""
-        return self._unconfirmed.index - 1 if self._unconfirmed else self._rehearsal.known_index
-
-    @property
-    def is_confirmed(self) -> bool:
-        """False until `note` has met the entry that the check was made at."""
-        return self._unconfirmed is None
+    def has_rows_for(self, log: CommitLog) -> bool:
+        """Tell whether `fill` has a copy to hand over, after which the log continues."""
+        if type(self._copy) is not ApplicationState:
+            return False
+        last = self._copy.progress.last_applied
+        return last.index + 1 >= log.first_index and (log.is_shared or last <= log.last_log_id)
 
     def fill(self, machine: Any) -> bool:
         """Move the copy into an empty machine, if that keeps its rows in memory too."""
@@ -92,12 +88,25 @@ class HeadStart:
         state.open()
         return True
 
-    def note(self, entries: Sequence[Entry]) -> None:
+    async def continue_check(self, machine: Any, log: CommitLog) -> None:
+        """Hand the check to a machine, with the entries in between; without them, it restarts."""
+        at, last = self._unconfirmed, machine.last_applied().index
+        if (known := at.index - 1 if at else self._rehearsal.known_index) is None:
+            return
+        last = max(last, known + 1) if at else last
+        if known < last and (log.is_shared or last <= log.last_log_id.index):
+            with suppress(PurgedError, TimeoutError):
+                async with asyncio.timeout(_READ_S), aclosing(log.follow(known + 1)) as items:
+                    async for item in items:
+                        if isinstance(item, Committed):
+                            self._note(item.entries[: last + 1 - item.entries.first_index])
+                            if item.entries.last_id.index >= last:
+                                break
+        if self._unconfirmed is None:
+            machine.state.rehearsal, self._copy = self._rehearsal, None
+
+    def _note(self, entries: Sequence[Entry]) -> None:
         """Tell the check of entries that a stored state has, and the copy did not have."""
         self._rehearsal.note_entries(entries)
         if (at := self._unconfirmed) and _stamp_of(at) in map(_stamp_of, entries):
             self._unconfirmed = None
-
-    def hand_check_to(self, machine: Any) -> None:
-        """Let a machine go on with the check, before it applies an entry."""
-        machine.state.rehearsal, self._copy = self._rehearsal, None

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import awaited
+from dengine_sm._loader.source import install_into
 from dengine_sm.contract import (
     ApplyResult,
     BaseStateMachine,
@@ -175,7 +176,7 @@ class Driver:
     def install(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Fill the empty machine from a snapshot."""
         self.note(f"apply_snapshot_from_file(at {metadata.last_included})")
-        self.run(self.machine.apply_snapshot_from_file(metadata, directory))
+        self.run(install_into(self.machine, metadata, directory))
 
     def close(self) -> None:
         """Stop the machine, and the event loop with its threads."""

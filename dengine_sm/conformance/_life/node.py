@@ -18,7 +18,10 @@ import attrs
 
 from dengine_sm._admin.restore import restore
 from dengine_sm._base.clock import ManualClock
-from dengine_sm._loader.source import MachineSource, format_of
+from dengine_sm._base.format_names import (
+    as_declared,
+)
+from dengine_sm._loader.source import MachineSource, format_of, snapshot_into
 from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
 from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.subject import Subject
@@ -29,7 +32,6 @@ from dengine_sm.log._embedded import FileLog, FileLogOptions, create_segment
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import Committed
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._lifecycle import snapshot_into
 from dengine_sm.node._node import Node
 
 ODD_NAME = "[é's #1 %41?]"
@@ -132,7 +134,7 @@ class Host:
     def _as_applied(self, logged: EntryBlock) -> EntryBlock:
         commands = [b"" if isinstance(one, Envelope) else one for one in logged.payloads]
         chunk = EntryBlock(logged.first_index, logged.term, logged.times, commands)
-        chunk.format = format_of(self._core.running().machine)
+        chunk.format = as_declared(format_of(self._core.running().machine))
         return chunk
 
     async def start(self) -> None:

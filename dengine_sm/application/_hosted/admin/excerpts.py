@@ -6,8 +6,11 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol, TypeVar
 
+from dengine_sm._base.format_names import (
+    data_name_in,
+)
 from dengine_sm._base.signatures import offered
-from dengine_sm._history.source import LogRange, Source, data_name_in
+from dengine_sm._history.source import LogRange, Source
 from dengine_sm.application._internal import excerpt as excerpts
 from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.contract import LogId

@@ -24,6 +24,7 @@ from dengine_sm.application._hosted.connect.key_rows import KeyRows
 from dengine_sm.application._internal import complete_rows
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.entries import EntryBlock
+from dengine_sm.log.contract import CommitLog
 from dengine_sm.node import Node
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
@@ -52,28 +53,31 @@ class Request(IntEnum):
     """Returns the next part of that copy."""
 
 
-class Feed:
-    """Keeps the entries that a node has applied last, and answers the requests of readers.
+class RecentEntries:
+    """The entries that a node has applied last."""
 
-    Args:
-        core: of a node that has not started yet.
-    """
+    def __init__(self) -> None:
+        self.blocks, self._size_bytes = deque[EntryBlock](), 0
 
-    def __init__(self, core: NodeCore) -> None:
-        self._core, self._blocks, self._size_bytes = core, deque[EntryBlock](), 0
-        core.on_applied = self._keep
-
-    def _keep(self, block: EntryBlock) -> None:
-        blocks = self._blocks
+    def keep(self, log: CommitLog, block: EntryBlock) -> None:
+        """Add a chunk, and drop the oldest ones."""
+        blocks = self.blocks
         if blocks and blocks[-1].last_id.index + 1 != block.first_index:  # the state is rebuilt
             blocks.clear()
             self._size_bytes = 0
         blocks.append(block)
         self._size_bytes += _size_of(block)
         # What a purge has erased from the log does not stay in memory either.
-        first_index = self._core.log.first_index
+        first_index = log.first_index
         while blocks and (self._size_bytes > _KEPT_BYTES or blocks[0].last_id.index < first_index):
             self._size_bytes -= _size_of(blocks.popleft())
+
+
+class Feed:
+    """Answers the requests of readers."""
+
+    def __init__(self, core: NodeCore, recent: RecentEntries) -> None:
+        self._core, self._blocks = core, recent.blocks
 
     def begin(self, kind: int, number: float, parts: deque[bytes]) -> object:
         """Return the value of an answer, or a future of it; `parts` belongs to the caller."""

@@ -11,6 +11,9 @@ from contextlib import suppress
 from functools import partial
 
 from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm._base.format_names import (
+    application_format,
+)
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute, offered
@@ -197,7 +200,7 @@ class LogFollower:
         _header.refuse_empty(found, store)
         if found.header is not None:
             name, is_strict = self._machine.data_name, self._machine.__is_strict__
-            applicant = _header.Applicant([f"machine {name}/"], name)
+            applicant = _header.Applicant([application_format(name)], name)
             format = published[0].metadata.format if published else ""
             _header.check_name(found.header, applicant, store, format)
             _header.check_place(found.header, store, is_strict=is_strict)

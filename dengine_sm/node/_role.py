@@ -1,0 +1,58 @@
+"""What a node is for: the service, a tool's visit, or work on a copy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+import attrs
+
+from dengine_sm.config import HistorySection
+from dengine_sm.contract import StateMachine
+from dengine_sm.entries import EntryBlock
+from dengine_sm.log.contract import CommitLog
+
+
+class HeadStart(Protocol):
+    """Work that a process has done for its node while another process still served.
+
+    That is a copy of the state from the node's own directory, and the check of a deploy on it.
+    """
+
+    def has_rows_for(self, log: CommitLog) -> bool:
+        """Tell whether `fill` has a copy to hand over, after which the log continues."""
+
+    def fill(self, machine: StateMachine) -> bool:
+        """Move the copy into an empty machine, if that keeps its rows in memory too."""
+
+    async def continue_check(self, machine: StateMachine, log: CommitLog) -> None:
+        """Let a machine continue the check, before it applies an entry."""
+
+
+@attrs.frozen(kw_only=True)
+class Role:
+    """What `connect` and the tools ask of a node; the defaults are those of `NodeBuilder.build`."""
+
+    is_copy: bool = False
+    """A node on a copy of a directory neither deploys nor runs timers."""
+    is_visitor: bool = False
+    """A visitor is the node of a tool, and commits only what it is asked to.
+
+    It offers and deploys no schema or settings, runs no timer, task or maintenance, and deletes
+    history only for a purge.
+    """
+    processes: object = None
+    """The processes that share the node through `connect`, for the machine's evaluator."""
+    history: Callable[[], HistorySection] | None = None
+    """Returns what is retained, in place of the configured `[history]`."""
+    keep_history: Callable[[HistorySection], None] = lambda history: None
+    """Is given the retention that a restore has found."""
+    known_log: str = ""
+    """The identity of the shared log that this process has used before."""
+    head_start: Callable[[], HeadStart | None] = lambda: None
+    """Is asked once the directory is locked."""
+    on_applied: Callable[[CommitLog, EntryBlock], None] | None = None
+    """Is called with the entries of each applied chunk."""
+
+
+DEFAULT_ROLE = Role()
