@@ -79,7 +79,6 @@ from dengine_sm.node._auto_restore import (
 )
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._excerpts import Excerpts
 from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._outage import CutOffError, OutageGuard
@@ -180,9 +179,6 @@ class NodeCore:
             history=self._history,
             on_damage=self.applier.on_damage,
             is_visitor=self.role.is_visitor,
-        )
-        self.excerpts = Excerpts(
-            self.manager, self.log, self.proposer, self.applier, self.snapshotter
         )
         parts = self.directory, self.log, self.snapshotter, self.applier
         shipped = Shipped(*parts, lambda: settings_of(self._schema, self._history()))
@@ -297,9 +293,7 @@ class NodeCore:
     def _start_background_work(self) -> None:
         if self.running().settings_command and self.running().repeats_settings:
             self._spawn(self._repeat_settings())
-        if not self.role.is_copy:
-            self.excerpts.start()
-        self._spawn(self.snapshotter.run(self.excerpts.record_if_due))
+        self._spawn(self.snapshotter.run())
         if not (self.role.is_copy and self.manager.evaluates):
             self._spawn(_timer.run_timer(self.applier, self.front.propose_many, self.clock))
 
@@ -504,8 +498,6 @@ class NodeCore:
                     await self.proposer.propose(b"")
             if self.shared is not None and not self.outage:
                 await self._withdraw()
-            if not self.outage:
-                await self.excerpts.record_if_due()
             self.proposer.refuse(self.refusal())
             await self.proposer.drain()
 

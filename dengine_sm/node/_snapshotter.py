@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, cast
@@ -127,12 +127,8 @@ class Snapshotter:
         """Find the newest snapshot."""
         self.newest = next(iter(self._store.list()), None)
 
-    async def run(self, on_poll: Callable[[], Awaitable[None]]) -> None:
-        """Take a snapshot whenever one is due; after a failure the log is kept.
-
-        Args:
-            on_poll: other work that watches the log, and so needs no timer of its own.
-        """
+    async def run(self) -> None:
+        """Take a snapshot whenever one is due; after a failure the log is kept."""
         self._was_due = not self._log.is_shared and self._is_due()
         await self._forget_damaged()
         pause_s, last = _POLL_S, self._log.last_log_id
@@ -143,7 +139,6 @@ class Snapshotter:
             self._require_in_place()
             if damage := damage_in(self._manager.machine):  # an idle node would not notice
                 self._on_damage(damage)
-            await on_poll()
             if self._manager.is_rebuilding or self._writing.locked() or not self._is_due():
                 continue
             try:
