@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from dengine_sm.entries import EntryBlock
     from dengine_sm.kv import Engine
     from dengine_sm.log.store import LogStore
-    from dengine_sm.node._lifecycle import MachineSource
+    from dengine_sm.node._machine_manager import MachineSource
     from dengine_sm.snapshots import PublishedSnapshot
 
 __all__ = [

@@ -21,7 +21,7 @@ from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, Sto
 from dengine_sm.files import has_room, is_full_disk
 from dengine_sm.log._version_entries import Change, change_in
 from dengine_sm.log.contract import Coming, CommitLog, Committed, PurgedError, SnapshotMark
-from dengine_sm.node._lifecycle import MachineManager, StateDamagedError
+from dengine_sm.node._machine_manager import MachineManager, StateDamagedError
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._versions import parts
 

@@ -79,8 +79,8 @@ from dengine_sm.node._auto_restore import (
 )
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._log_identity import check_log_identity
+from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._process_notes import CheckNote
 from dengine_sm.node._proposer import Proposer

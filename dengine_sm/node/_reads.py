@@ -28,7 +28,7 @@ from dengine_sm.errors import (
 from dengine_sm.log._optional import SupportsLocalFiles
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._applier import Applier
-from dengine_sm.node._lifecycle import MachineManager
+from dengine_sm.node._machine_manager import MachineManager
 
 A = TypeVar("A")
 T = TypeVar("T")

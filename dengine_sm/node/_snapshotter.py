@@ -39,7 +39,7 @@ from dengine_sm.log._optional import (
 )
 from dengine_sm.log._retention import LEAST, covering, kept_count
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
-from dengine_sm.node._lifecycle import MachineManager
+from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._trial_install import Trials
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 from dengine_sm.storage._machine import damage_in

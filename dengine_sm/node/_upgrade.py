@@ -25,7 +25,7 @@ from dengine_sm.log._optional import SupportsVersions
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._applier import Applier, SupersededError
-from dengine_sm.node._lifecycle import MachineManager
+from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._snapshotter import Snapshotter
 from dengine_sm.node._versions import Versions

@@ -27,7 +27,7 @@ from dengine_sm.kv import CompareAndSwap, KeyValueStateMachine, Put, encode_comm
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.node import Node
 from dengine_sm.node._directory import stored_by
-from dengine_sm.node._lifecycle import MachineSource
+from dengine_sm.node._machine_manager import MachineSource
 from dengine_sm.snapshots import SnapshotStore
 
 

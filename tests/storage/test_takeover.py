@@ -14,7 +14,7 @@ from support.nodes import BACKENDS, node_on
 from support.polling import until, until_async
 
 from dengine_sm.errors import DEngineError
-from dengine_sm.node import _lifecycle
+from dengine_sm.node import _machine_manager as _lifecycle
 from dengine_sm.storage import _store
 from dengine_sm.storage._checks import may_check_later
 
