@@ -39,8 +39,9 @@ from dengine_sm.log._version_entries import first_change
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory, is_first_release, refuse_foreign
-from dengine_sm.node._machine_manager import begin_state, check_formats, versions_of
+from dengine_sm.node._rebuild import begin_state, versions_of
 from dengine_sm.node._session_table import SessionTable
+from dengine_sm.node._start_checks import check_formats
 from dengine_sm.node._versions import parts
 from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage._identity import identity_of

@@ -22,7 +22,7 @@ from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, NotRunn
 from dengine_sm.files import remove_directory
 from dengine_sm.log.contract import Batch, CommitLog
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._machine_manager import check_formats
+from dengine_sm.node._start_checks import check_formats
 
 
 def check_setting(config: NodeConfig, has_own_log: bool) -> None:

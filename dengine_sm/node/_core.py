@@ -78,6 +78,7 @@ from dengine_sm.node._auto_restore import (
     trial_config,
 )
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
+from dengine_sm.node._defragment import Defragmenter
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._machine_manager import MachineManager
@@ -88,6 +89,7 @@ from dengine_sm.node._reads import Reads
 from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._shipped import Shipped
 from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.node._start_checks import open_directory
 from dengine_sm.node._upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore
 
@@ -156,6 +158,7 @@ class NodeCore:
         self._loop, self.pid = running_loop(), os.getpid()
         self.clock = LogClock(self._clock_source)
         self.manager = MachineManager(self.source, self.directory, self._store, self.log)
+        self.defragmenter = Defragmenter(self.manager, self.source, self.directory, self._store)
         self._fence: Fence | None = None
         if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
             self._fence = Fence(self.log, lambda: self.shipper, self.directory.path)
@@ -218,7 +221,10 @@ class NodeCore:
                 self._try_start,
                 self.role.keep_history,
             )
-        await self.manager.open_directory(config.node.require_data, self._clock_source.wall_ms())
+        now_ms = self._clock_source.wall_ms()
+        await open_directory(
+            self.directory, self.source, self.log, config.node.require_data, now_ms
+        )
         await check_log_identity(config, self.log, self.directory, self.role.known_log)
         if not self.role.is_copy:
             await self.shipper.open()
@@ -513,6 +519,7 @@ class NodeCore:
             if applying is not None:
                 await asyncio.wait([applying])
             is_sound = isinstance(self.failure, UpgradeRequiredError | None)
+            await self.defragmenter.close()
             await self.manager.close(self.applier.applied, is_sound=is_sound)
         except Exception as exc:  # what was acknowledged is in the log
             logger.warning("the state was not closed, the next start checks it: %s", exc)

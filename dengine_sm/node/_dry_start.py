@@ -17,6 +17,7 @@ from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._log_identity import check_create
 from dengine_sm.node._node import Node
+from dengine_sm.node._start_checks import check_directory
 
 
 def problems_of_start(node: Node) -> Iterator[str]:
@@ -37,7 +38,8 @@ def _check_directory(core: NodeCore) -> None:
         return
     core.directory.check_required(core.config.node.require_data)
     # `run --machine` may put an application on a key-value backend, whose format then differs.
-    core.manager.check_directory(has_machine=core.traits.kind is not MachineKind.KEY_VALUE)
+    source = None if core.traits.kind is MachineKind.KEY_VALUE else core.source
+    check_directory(core.directory, source, core.log)
 
 
 def _check_backup(core: NodeCore) -> None:

@@ -1,12 +1,11 @@
-"""Keeps one state machine filled: opens, checks, rebuilds, replaces and closes it."""
+"""Owns the state machine of a node: opens it, applies entries to it, replaces it and closes it."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import cast
@@ -19,7 +18,6 @@ from dengine_sm._base.format_names import (
     as_declared,
     check_readable,
     is_older,
-    rename_advice,
 )
 from dengine_sm._base.places import defined_at
 from dengine_sm._base.progress import ProgressLog
@@ -29,11 +27,7 @@ from dengine_sm._loader.capabilities import Capabilities, Renewals, engine_of
 from dengine_sm._loader.source import MachineSource as MachineSource  # plugins import it from here
 from dengine_sm._loader.source import (
     format_of,
-    formats_of,
-    install_into,
 )
-from dengine_sm._loader.traits import traits_of
-from dengine_sm._locations.log_urls import CACHE_NAME
 from dengine_sm.contract import (
     ApplyResult,
     LogId,
@@ -42,36 +36,39 @@ from dengine_sm.contract import (
 )
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
-    ConfigError,
     ContractViolationError,
     CorruptionError,
-    DataLossError,
     DEngineError,
     NotRunningError,
     PluginError,
     SnapshotError,
     StorageError,
-    StorageFormatError,
 )
-from dengine_sm.files import is_full_disk, remove_directory
+from dengine_sm.files import is_full_disk
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._optional import SupportsConversion, SupportsHeader, SupportsVersions
-from dengine_sm.log._version_entries import first_change, reserved_in
-from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog, SupportsSegments
+from dengine_sm.log._optional import SupportsConversion
+from dengine_sm.log._version_entries import reserved_in
+from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
-from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import report_failed_command
 from dengine_sm.node._formats import EarlierDirectory
+from dengine_sm.node._rebuild import (
+    begin_state,
+    fetch_snapshot,
+    refuse_gap,
+    version_after,
+    versions_of,
+)
 from dengine_sm.node._role import HeadStart
 from dengine_sm.node._session_table import SessionTable
+from dengine_sm.node._start_checks import refuse_ahead
 from dengine_sm.node._versions import Versions
-from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, sessions_in
+from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage._checks import unseal
 from dengine_sm.storage._optional import SupportsSize
 from dengine_sm.storage._store import directory_bytes
 
-_BACKLOG_BYTES = 256 << 20
-"""Most commands that are kept in memory for the new state of a defragmentation."""
 OVERWRITTEN = "the start of a second machine has changed it, against START-2"
 
 logger = logging.getLogger("dengine_sm.node")
@@ -90,30 +87,6 @@ class _Rebuild:
     """The old state is deleted when this index is reached."""
     began_s: float = attrs.field(factory=time.monotonic)
     progress: ProgressLog = attrs.field(factory=lambda: ProgressLog(logger))
-
-
-@attrs.define
-class _Backlog:
-    """The chunks that were applied since a defragmentation began."""
-
-    chunks: deque[EntryBlock] = attrs.field(factory=deque)
-    size_bytes: int = 0
-
-    def add(self, chunk: EntryBlock) -> None:
-        self.size_bytes += sum(map(len, chunk.payloads))
-        if self.size_bytes > _BACKLOG_BYTES:
-            self.chunks.clear()
-        else:
-            self.chunks.append(chunk)
-
-    async def apply_to(self, machine: StateMachine) -> None:
-        """Apply the chunks that follow the machine's state, until none is left."""
-        while self.chunks:
-            chunk = self.chunks.popleft()
-            self.size_bytes -= sum(map(len, chunk.payloads))
-            if chunk.first_index == machine.last_applied().index + 1:
-                await machine.apply_chunk(chunk)
-                await asyncio.sleep(0)
 
 
 class MachineManager:
@@ -139,19 +112,22 @@ class MachineManager:
         """Also belongs to that machine; only a custom one has versions."""
         self.overwritten: StateMachine | None = None
         """A machine that shares its state with others, and whose state one of them has changed."""
+        self.replayed_from: int | None = None
+        """The index of the snapshot, or 0, with which the last rebuild began."""
         self.applying = asyncio.Lock()
         """Held while the machine is applied to, or pins its state for a snapshot."""
         self.snapshotting = asyncio.Lock()
         """Held while a snapshot is taken: the machine that it reads has to keep running."""
+        self.building = asyncio.Lock()
+        """Held while a new state is filled from a snapshot: beginning one discards any other."""
+        self.on_chunk: Callable[[EntryBlock], None] | None = None
+        """Is called with each chunk that the machine has applied, while `applying` is held."""
         self._source = source
         self._directory = directory
         self._snapshots = snapshots
         self._log = log
+        self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._rebuild: _Rebuild | None = None
-        self._building = asyncio.Lock()
-        """Held while a new state is filled from a snapshot: beginning one discards any other."""
-        self._backlog: _Backlog | None = None
-        self._defragmenting: asyncio.Task[None] | None = None
         if (converting := offered(log, SupportsConversion)) is not None:
             converting.use_machine(source)
 
@@ -174,44 +150,20 @@ class MachineManager:
     @property
     def applied(self) -> LogId:
         """Id of the last entry applied to the machine that entries go to."""
-        return self._target().last_applied()
+        return self.target().last_applied()
 
     def _use(self, machine: StateMachine | None) -> None:
         self.machine = machine
         self.can = None if machine is None else Capabilities.of(machine, self._source.name)
 
-    def _target(self) -> StateMachine:
+    def target(self) -> StateMachine:
+        """Return the machine that entries go to."""
         machine = self._rebuild.machine if self._rebuild else self.machine
         if machine is None:
             raise NotRunningError("the node has no state machine")
         return machine
 
     # Opening
-
-    async def open_directory(self, require_data: bool, now_ms: int) -> None:
-        """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
-        # These checks precede the lock, which creates a file: a refused directory stays unchanged.
-        must_migrate, path = self.check_directory(), self._directory.path
-        await in_thread(self._directory.open, require_data)
-        # Asked again under the lock: another node may have migrated it meanwhile.
-        if must_migrate and formats.is_first_release(path):
-            await adapter(EarlierDirectory).migrate(path, self._source, now_ms)
-
-    def check_directory(self, *, has_machine: bool = True) -> bool:
-        """Refuse a directory that the node cannot use; tell whether its log must be migrated."""
-        path, log = self._directory.path, offered(self._log, SupportsSegments)
-        is_embedded = log is not None and log.segment_directory == self._directory.log
-        self._directory.refuse_moved()
-        self._directory.refuse_diverged()
-        if is_old := formats.is_first_release(path):
-            adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
-        elif is_embedded:
-            formats.refuse_foreign(path)
-        if has_machine:
-            # A cache says nothing about the log that is at its URL now; the header does.
-            asks_log = CACHE_NAME.fullmatch(path.name) and offered(self._log, SupportsHeader)
-            check_formats(self._source, path, checks_kind=not asks_log)
-        return is_old and is_embedded
 
     async def open(self, head_start: HeadStart | None = None) -> None:
         """Open the stored state, or begin to rebuild it.
@@ -228,8 +180,9 @@ class MachineManager:
         newest = next(iter(await in_thread(self._snapshots.list)), None)
         if not self._log.is_shared:
             if newest is not None:
-                self._refuse_ahead("the newest snapshot", newest.metadata.last_included)
-            self._refuse_ahead("the stored state", directory.reached)
+                last = newest.metadata.last_included
+                refuse_ahead("the newest snapshot", last, self._log, directory)
+            refuse_ahead("the stored state", directory.reached, self._log, directory)
         path, stored_format, opened_by = directory.state, directory.format, directory.state_format
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
         self.versions = versions_of(source, directory, self._log)
@@ -278,7 +231,7 @@ class MachineManager:
         if head_start is None or not await self._begin_with(head_start, until):
             await self.rebuild(reason or "it is not there", until, level)
         if head_start is not None:
-            await head_start.continue_check(self._target(), self._log)
+            await head_start.continue_check(self.target(), self._log)
 
     async def _begin_with(self, head_start: HeadStart, until: int) -> bool:
         """Begin a state in memory with the rows that this process has, in place of a snapshot."""
@@ -303,8 +256,8 @@ class MachineManager:
         reason = f"it has format {stored!r}, which {versions.own!r} does not list as readable"
         # `begin_state` refuses the data of a machine with another name.
         if stored.partition("/")[0] == versions.own.partition("/")[0]:
-            if self._log.is_shared:
-                await self._fetch_snapshot()
+            if self._shared is not None:
+                await fetch_snapshot(self._shared, self._snapshots, self._source)
             listed = [one.metadata for one in await in_thread(self._snapshots.list)]
             ends = [one.last_included.index for one in listed if versions.reads(one.format)]
             if max(ends, default=0) + 1 >= self._log.first_index:
@@ -318,23 +271,13 @@ class MachineManager:
         return None
 
     async def _check_applied(self, applied: LogId) -> None:
-        if self._log.is_shared:
+        if self._shared is not None:
             if applied != LogId.ZERO:
-                await cast("SharedCommitLog", self._log).check_state(applied)
+                await self._shared.check_state(applied)
         elif applied > self._log.last_log_id:
             # Also a later start that would rebuild the state has to refuse.
             await in_thread(self._directory.note_reached, applied)
-            self._refuse_ahead("the stored state", applied)
-
-    def _refuse_ahead(self, what: str, last: LogId) -> None:
-        end = self._log.last_log_id
-        if last > end:
-            raise DataLossError(
-                f"{self._directory.path}: {what} ends at {last}, but the log ends at {end}: it has "
-                "lost committed entries, or is an older copy; nothing was changed. 'dengine-sm "
-                "recover' shows what is left and how to recover it",
-                path=self._directory.log,
-            )
+            refuse_ahead("the stored state", applied, self._log, self._directory)
 
     # Rebuilding
 
@@ -349,7 +292,7 @@ class MachineManager:
         logger.log(level, "rebuilding the state: %s", reason)
         if self.machine is not None and self._directory.state is not None:
             await in_thread(unseal, self._directory.state)  # in case of a kill before the switch
-        async with self._building:
+        async with self.building:
             await self._begin_rebuild(reason, until)
 
     async def supersede(self, reason: str) -> None:
@@ -359,7 +302,7 @@ class MachineManager:
             until = max(until, rebuild.until)
             await in_thread(rebuild.machine.stop)
         elif self._source.is_one_instance:  # it is refilled; the node does not serve yet
-            await in_thread(self._target().stop)
+            await in_thread(self.target().stop)
             self._use(None)
         await self.rebuild(reason, until, logging.INFO)
 
@@ -367,67 +310,24 @@ class MachineManager:
         source = self._source
         if source.is_one_instance and self.machine is not None:
             raise CorruptionError(f"{reason}; start the node again to refill this state machine")
-        if self._log.is_shared:  # it may have purged entries after this node's newest snapshot
-            await self._fetch_snapshot()
+        if self._shared is not None:  # it may have purged entries after this node's snapshots
+            await fetch_snapshot(self._shared, self._snapshots, self._source)
+        is_log_whole = self._log.first_index <= 1
         # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory
         # that the next start discards, and the old state for `dengine-sm recover`.
         machine, directory, sessions = await begin_state(
-            source, self._directory, self._snapshots, self.versions
+            source, self._directory, self._snapshots, self.versions, is_log_whole=is_log_whole
         )
-        applied = machine.last_applied()
-        if applied.index + 1 < self._log.first_index:
+        if (applied := machine.last_applied()).index + 1 < self._log.first_index:
             await in_thread(machine.stop)
-            found = {one.metadata.format for one in await in_thread(self._snapshots.list)}
-            advice = "'dengine-sm recover' shows what is left and how to recover it"
-            if unlisted := {*map(as_declared, found - {*formats_of(machine)})}:
-                if self.versions is not None:
-                    self.versions.require_listed(max(unlisted))
-                advice = (
-                    f"A snapshot has format {max(unlisted)!r}: list it in readable_formats and "
-                    f"load it, or start that version. Otherwise {advice}"
-                )
-            raise DataLossError(
-                f"{self._directory.path}: the log begins at index {self._log.first_index}, and no "
-                f"sound snapshot reaches that (the newest ends at {applied}); nothing was changed. "
-                + advice,
-                path=self._snapshots.directory,
-            )
+            await refuse_gap(machine, applied, self._log, self._snapshots, self.versions)
         self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)
-        self.sessions = sessions
+        self.sessions, self.replayed_from = sessions, applied.index
         if (versions := self.versions) is None or self._log.is_shared:
             return
         # No snapshot names the version, or 0.4.0 may have raised it since without an entry.
         if not applied.index or is_older(versions.current, self._directory.format):
-            versions.begin(await self._version_after(applied.index))
-
-    async def _version_after(self, index: int) -> str | None:
-        """Look ahead for the version that the next version entry ends; None if there is none."""
-        if (last := self._log.last_log_id.index) > index:
-            async with aclosing(self._log.follow(index + 1)) as items:
-                async for item in items:
-                    if isinstance(item, Committed):
-                        if change := first_change(item.entries.payloads):
-                            return change.old
-                        if item.entries.last_id.index >= last:
-                            break
-        return None
-
-    async def _fetch_snapshot(self) -> None:
-        """Take over the newest snapshot that other nodes published, if it is newer."""
-        log, newest = cast("SharedCommitLog", self._log), LogId.ZERO
-        for own in await in_thread(self._snapshots.list):
-            await log.check_state(own.metadata.last_included)
-            with suppress(SnapshotError):  # `begin_state` tells of it
-                await in_thread(own.verify)
-                newest = own.metadata.last_included
-                break
-        directory = await in_thread(self._snapshots.new_directory, "fetched")
-        metadata = await log.fetch_snapshot(newest, directory)
-        if metadata is None:
-            await in_thread(remove_directory, directory)
-            return
-        check_readable(directory, metadata.format, self._source.formats())
-        await in_thread(self._snapshots.publish, directory, metadata)
+            versions.begin(await version_after(self._log, applied.index))
 
     async def finish_rebuild(self) -> bool:
         """Let the new state take the place of the old one if it has caught up.
@@ -537,62 +437,13 @@ class MachineManager:
             return None
         return directory_bytes(path) if (path := self._directory.state) else 0
 
-    async def defragment(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
-        """Replace the state by a new one from a fresh snapshot; see `Node.defragment`."""
-        while self._defragmenting is not None and not self._defragmenting.done():
-            await asyncio.wait([self._defragmenting])
-        if self.machine is None:
-            raise NotRunningError("the node was stopped; the state was not defragmented")
-        task = self._defragmenting = asyncio.create_task(self._defragment(take_snapshot))
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # callers may leave
-        await asyncio.wait([task])
-        if task.cancelled():
-            raise NotRunningError("the node was stopped; the state was not defragmented")
-        task.result()
-
-    async def _defragment(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
-        source, before = self._source, self.state_bytes()
-        self._backlog = backlog = _Backlog()
+    async def switch_to(self, machine: StateMachine, path: Path) -> None:
+        """Let an equal state take the place of the one in use; `applying` is held."""
         try:
-            await take_snapshot()
-            if source.survives is Survives.NOTHING or source.is_one_instance:
-                return
-            async with self._building:
-                if self.is_rebuilding:
-                    raise SnapshotError("the state is being rebuilt; it was not defragmented")
-                try:
-                    await self._replace(backlog)
-                finally:
-                    await in_thread(self._directory.discard_others, source.discard)
-        finally:
-            self._backlog = None
-        if before is not None:
-            logger.info("the state is defragmented from %d to %d bytes", before, self.state_bytes())
-
-    async def _replace(self, backlog: _Backlog) -> None:
-        """Fill a new state while the old one serves, and switch between two chunks."""
-        new, path, _ = await begin_state(self._source, self._directory, self._snapshots)
-        old = self._target()
-        try:
-            await new.flush_async()
-            await backlog.apply_to(new)
-            async with self.applying:
-                await backlog.apply_to(new)
-                if new.last_applied() != old.last_applied():
-                    raise SnapshotError(
-                        "the new state did not catch up with the writes; the old one stays in "
-                        "use. Defragment when less is written"
-                    )
-                try:
-                    await self._record(new, path)
-                finally:  # a cancelled call has recorded it, too
-                    if self._directory.state == path:
-                        self._use(new)
-            async with self.snapshotting:
-                pass  # a snapshot that began before the switch reads the old state
-        finally:
-            with suppress(Exception):  # it is deleted next
-                await in_thread((old if self.machine is new else new).stop)
+            await self._record(machine, path)
+        finally:  # a cancelled call has recorded it, too
+            if self._directory.state == path:
+                self._use(machine)
 
     # Applying
 
@@ -621,7 +472,7 @@ class MachineManager:
         """
         await self.applying.acquire()  # in half the time of `async with`
         try:
-            machine, sessions, verdicts = self._target(), self.sessions, None
+            machine, sessions, verdicts = self.target(), self.sessions, None
             if self.versions is not None:
                 if machine is self.overwritten:
                     raise StateDamagedError(OVERWRITTEN)
@@ -645,8 +496,8 @@ class MachineManager:
                 expected = "apply_chunk to return a list with an ApplyResult for each entry"
                 raise self._violation("APPLY-1", expected, f"{results!r:.80}")
             applied = machine.last_applied()
-            if self._backlog is not None:
-                self._backlog.add(entries)
+            if self.on_chunk is not None:
+                self.on_chunk(entries)
             if verdicts and len(results) == len(entries):  # before a snapshot can save the table
                 results = sessions.answer(results, verdicts)
         except CorruptionError as exc:
@@ -662,7 +513,7 @@ class MachineManager:
     async def reopen(self) -> None:
         """Stop and start the machine that entries go to, after a write that failed."""
         async with self.applying:
-            machine = self._target()
+            machine = self.target()
             with suppress(StorageError):  # what was not written is applied again
                 await in_thread(machine.stop)
             await in_thread(machine.start)
@@ -670,7 +521,7 @@ class MachineManager:
     def _violation(self, clause: str, expected: str, observed: str) -> PluginError:
         finding = f"{clause}: expected {expected}, observed {observed}"
         text = f"the state machine {self._source.name!r} breaks the contract: {finding}"
-        text += defined_at(self._target(), "apply_chunk")
+        text += defined_at(self.target(), "apply_chunk")
         return ContractViolationError(text, name=self._source.name, findings=[finding])
 
     async def settings_command(self, node: str) -> bytes | None:
@@ -688,8 +539,6 @@ class MachineManager:
             applied: its last entry.
             is_sound: False after a failure: the state is checked at the next start then.
         """
-        while self._defragmenting is not None and self._defragmenting.cancel():
-            await asyncio.wait([self._defragmenting])
         rebuild, self._rebuild = self._rebuild, None
         machine = self.machine
         self._use(None)
@@ -704,102 +553,3 @@ class MachineManager:
                 await in_thread(self._directory.mark_closed, applied, self.sessions.pack())
             elif self._directory.state is not None:
                 await in_thread(unseal, self._directory.state)
-
-
-def versions_of(
-    source: MachineSource, data_dir: DataDirectory, log: object = None
-) -> Versions | None:
-    """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
-    if not traits_of(machine := source.sample()).is_custom:
-        return None
-    # No format is a version too, if this backend has recorded it.
-    is_recorded = data_dir.format or stored_by(data_dir.path) == source.name
-    recorded = data_dir.format if is_recorded else None
-    if (naming := offered(log, SupportsVersions)) is None:
-        return Versions(machine, recorded)
-    return Versions(machine, recorded, naming.named_version)
-
-
-def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = True) -> None:
-    """Refuse a directory with a format that the node or its machine does not read."""
-    if not (stored := formats.stored_formats(data_dir)):
-        return
-    readable = source.formats()
-    for path, name in stored.items():
-        check_readable(path, name, readable)
-    if checks_kind and (source.survives is Survives.NOTHING or stored_by(data_dir) != source.name):
-        _check_kind(readable, source, data_dir, stored.get(data_dir / "STATE", ""))
-
-
-async def begin_state(
-    source: MachineSource,
-    directory: DataDirectory,
-    snapshots: SnapshotStore,
-    versions: Versions | None = None,
-) -> tuple[StateMachine, Path, SessionTable]:
-    """Fill a new machine from the newest readable snapshot; also return directory and sessions.
-
-    `versions` is set to continue after that snapshot.
-    """
-    sessions = b""
-    for snapshot in (*await in_thread(snapshots.list), None):
-        path = await in_thread(directory.new_state, source.discard)
-        await in_thread(source.claim, path)
-        machine = source.for_node(path)
-        readable = formats_of(machine)
-        _check_kind(readable, source, directory.path, directory.format)
-        _check_kind(readable, source, directory.path, snapshot.metadata.format if snapshot else "")
-        try:
-            await in_thread(machine.start)
-            if source.is_one_instance:
-                await machine.reset()
-            if snapshot is None:
-                break
-            if snapshot.metadata.format not in readable:
-                raise SnapshotError(
-                    f"{snapshot.directory}: has format {snapshot.metadata.format!r}, "
-                    f"{source.name!r} reads {format_of(machine)!r}"
-                )
-            await in_thread(snapshot.verify)
-            await _install(machine, snapshot, versions)
-            sessions = await in_thread(sessions_in, snapshot.directory)
-            break
-        except BaseException as exc:
-            with suppress(Exception):
-                await in_thread(machine.stop)
-            if not isinstance(exc, SnapshotError):
-                raise
-            logger.warning("trying an older snapshot: %s", exc)
-    if versions is not None:
-        versions.begin(snapshot.metadata.format if snapshot else None)
-    return machine, path, SessionTable(sessions)
-
-
-async def _install(
-    machine: StateMachine, snapshot: PublishedSnapshot, versions: Versions | None
-) -> None:
-    format = as_declared(snapshot.metadata.format)
-    try:
-        await install_into(machine, snapshot.metadata, snapshot.directory)
-    except SnapshotError as exc:
-        if versions is None or format in versions.alike:
-            raise
-        # Falling back to the log would give acknowledged commands another meaning.
-        raise StorageFormatError(
-            f"{versions.own!r} lists {format!r} in readable_formats, but cannot load its snapshot: "
-            f"{exc}. Fix that and start again, which loses nothing. {format!r} starts again too, "
-            "unless its nodes in a cluster have already stopped for the upgrade",
-            path=snapshot.directory,
-        ) from exc
-
-
-def _check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
-    """Refuse the data of another kind of machine: this one would reject all its commands."""
-    old, new = format.partition("/")[0], readable[0].partition("/")[0]
-    # 0.5.0 stored a custom machine without the prefix that `new` may have.
-    if format and old not in (new, as_declared(new)) and format not in readable:
-        text = (
-            f"{path}: holds the data of {old!r}, {source.name!r} has that of {new!r}; expected the "
-            "backend or --machine that it was written with"
-        )
-        raise ConfigError(text + rename_advice(format, readable[0]))

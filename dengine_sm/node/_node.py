@@ -134,4 +134,4 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
             NotRunningError: the node is stopped.
         """
         self._core.running_here()
-        await self._core.manager.defragment(self._core.snapshotter.take)
+        await self._core.defragmenter.run(self._core.snapshotter.take)

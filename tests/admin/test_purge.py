@@ -101,7 +101,7 @@ def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
     ("backend", "step"),
     [
         ("file", "log.files FileLog._purge"),
-        ("sqlite", "node.host _Backlog.apply_to"),
+        ("sqlite", "node._defragment _Backlog.apply_to"),
         ("lmdb", "snapshots SnapshotStore._remove"),
         ("rocksdb", "node.host MachineManager._use"),
     ],

@@ -20,7 +20,7 @@ from dengine_sm._admin.verify import check_backup
 from dengine_sm.errors import NotRunningError, SnapshotError, StorageError
 from dengine_sm.kv import Compact, CompareAndSwap, Delete, Put, encode_command
 from dengine_sm.node import Node
-from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._defragment import Defragmenter
 
 
 async def write_numbers(node: Node, written: list[bytes]) -> None:
@@ -87,7 +87,7 @@ async def test_a_failed_defragmentation_keeps_the_old_state(
 async def test_a_new_state_that_misses_writes_is_not_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.node._machine_manager._BACKLOG_BYTES", 0)
+    monkeypatch.setattr("dengine_sm.node._defragment._BACKLOG_BYTES", 0)
     written: list[bytes] = []
     async with node_on(tmp_path, "journal") as node:
         writing = asyncio.create_task(write_numbers(node, written))
@@ -117,7 +117,7 @@ async def test_a_backup_that_overlaps_the_switch_of_states_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_pinned, may_write = asyncio.Event(), asyncio.Event()
-    replace, write_blocks = MachineManager._replace, snapshots.write_blocks
+    replace, write_blocks = Defragmenter._replace, snapshots.write_blocks
     backups: list[asyncio.Task[bytes]] = []
 
     async def write_later(*arguments: Any, **keywords: Any) -> bytes:
@@ -128,14 +128,14 @@ async def test_a_backup_that_overlaps_the_switch_of_states_succeeds(
     async def back_up() -> bytes:
         return b"".join([piece async for piece in node.backup()])
 
-    async def replace_during_a_backup(host: MachineManager, *arguments: Any) -> None:
+    async def replace_during_a_backup(host: Defragmenter, *arguments: Any) -> None:
         await node.propose(encode_command(Put(b"key", b"1")))
         monkeypatch.setattr("dengine_sm.storage._machine.write_blocks", write_later)
         backups.append(asyncio.create_task(back_up()))
         await is_pinned.wait()
         await replace(host, *arguments)
 
-    monkeypatch.setattr(MachineManager, "_replace", replace_during_a_backup)
+    monkeypatch.setattr(Defragmenter, "_replace", replace_during_a_backup)
     async with node_on(tmp_path, "journal") as node:
         old, defragmenting = node._core.manager.machine, asyncio.create_task(node.defragment())
         await until_async(lambda: node._core.manager.machine is not old or defragmenting.done())

@@ -14,7 +14,7 @@ from support.nodes import BACKENDS, node_on
 from support.polling import until, until_async
 
 from dengine_sm.errors import DEngineError
-from dengine_sm.node import _machine_manager as _lifecycle
+from dengine_sm.node import _machine_manager
 from dengine_sm.storage import _store
 from dengine_sm.storage._checks import may_check_later
 
@@ -207,13 +207,13 @@ async def test_no_snapshot_precedes_the_end_of_the_check(data, scrub_may_begin, 
 
 async def test_a_kill_during_a_repair_leads_to_a_check_first(data, scrub_may_begin, monkeypatch):
     as_by_the_disk(lose_a_row, data)
-    state, seen, begin = data / "state-1", [], _lifecycle.begin_state
+    state, seen, begin = data / "state-1", [], _machine_manager.begin_state
 
-    def note(*args):
+    def note(*args, **options):
         seen.append(may_check_later(state, sqlite.SQLiteEngine(state)))
-        return begin(*args)
+        return begin(*args, **options)
 
-    monkeypatch.setattr(_lifecycle, "begin_state", note)
+    monkeypatch.setattr(_machine_manager, "begin_state", note)
     async with node_on(data, "sqlite") as node:
         assert may_check_later(state, sqlite.SQLiteEngine(state))
         await node.read(b"key-0700")

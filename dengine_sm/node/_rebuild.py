@@ -1,0 +1,188 @@
+"""Begins a new state from the newest snapshot that installs; the node replays the log after it."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import aclosing, suppress
+from pathlib import Path
+from typing import NoReturn
+
+from dengine_sm._base.format_names import (
+    as_declared,
+    check_readable,
+)
+from dengine_sm._base.places import raised_at
+from dengine_sm._base.signatures import offered
+from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.source import (
+    MachineSource,
+    format_of,
+    formats_of,
+    install_into,
+)
+from dengine_sm._loader.traits import traits_of
+from dengine_sm.contract import (
+    LogId,
+    StateMachine,
+)
+from dengine_sm.errors import (
+    DataLossError,
+    SnapshotError,
+    StorageFormatError,
+)
+from dengine_sm.files import is_full_disk, remove_directory
+from dengine_sm.log._optional import SupportsVersions
+from dengine_sm.log._version_entries import first_change
+from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
+from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._session_table import SessionTable
+from dengine_sm.node._start_checks import check_kind
+from dengine_sm.node._versions import Versions
+from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, sessions_in
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+def versions_of(
+    source: MachineSource, data_dir: DataDirectory, log: object = None
+) -> Versions | None:
+    """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
+    if not traits_of(machine := source.sample()).is_custom:
+        return None
+    # No format is a version too, if this backend has recorded it.
+    is_recorded = data_dir.format or stored_by(data_dir.path) == source.name
+    recorded = data_dir.format if is_recorded else None
+    if (naming := offered(log, SupportsVersions)) is None:
+        return Versions(machine, recorded)
+    return Versions(machine, recorded, naming.named_version)
+
+
+async def begin_state(
+    source: MachineSource,
+    directory: DataDirectory,
+    snapshots: SnapshotStore,
+    versions: Versions | None = None,
+    *,
+    is_log_whole: bool = False,
+) -> tuple[StateMachine, Path, SessionTable]:
+    """Fill a new machine from the newest readable snapshot; also return directory and sessions.
+
+    `versions` is set to continue after that snapshot. While the log is whole, any failure of a
+    custom machine to load a snapshot of its own version counts as `SnapshotError`.
+    """
+    sessions = b""
+    for snapshot in (*await in_thread(snapshots.list), None):
+        path = await in_thread(directory.new_state, source.discard)
+        await in_thread(source.claim, path)
+        machine = source.for_node(path)
+        readable = formats_of(machine)
+        check_kind(readable, source, directory.path, directory.format)
+        check_kind(readable, source, directory.path, snapshot.metadata.format if snapshot else "")
+        try:
+            await in_thread(machine.start)
+            if source.is_one_instance:
+                await machine.reset()
+            if snapshot is None:
+                break
+            if snapshot.metadata.format not in readable:
+                raise SnapshotError(
+                    f"{snapshot.directory}: has format {snapshot.metadata.format!r}, "
+                    f"{source.name!r} reads {format_of(machine)!r}"
+                )
+            await in_thread(snapshot.verify)
+            await _install(machine, snapshot, versions, is_log_whole)
+            sessions = await in_thread(sessions_in, snapshot.directory)
+            break
+        except BaseException as exc:
+            with suppress(Exception):
+                await in_thread(machine.stop)
+            if not isinstance(exc, SnapshotError):
+                raise
+            logger.warning("trying an older snapshot: %s", exc)
+    if versions is not None:
+        versions.begin(snapshot.metadata.format if snapshot else None)
+    return machine, path, SessionTable(sessions)
+
+
+async def _install(
+    machine: StateMachine,
+    snapshot: PublishedSnapshot,
+    versions: Versions | None,
+    is_log_whole: bool,
+) -> None:
+    format = as_declared(snapshot.metadata.format)
+    try:
+        await install_into(machine, snapshot.metadata, snapshot.directory)
+    except SnapshotError as exc:
+        if versions is None or format in versions.alike:
+            raise
+        # Falling back to the log would give acknowledged commands another meaning.
+        raise StorageFormatError(
+            f"{versions.own!r} lists {format!r} in readable_formats, but cannot load its snapshot: "
+            f"{exc}. Fix that and start again, which loses nothing. {format!r} starts again too, "
+            "unless its nodes in a cluster have already stopped for the upgrade",
+            path=snapshot.directory,
+        ) from exc
+    except Exception as exc:
+        # The code may have been edited under the same version, and have expected no snapshot.
+        if not (is_log_whole and versions and format in versions.alike) or is_full_disk(exc):
+            raise
+        text = f"{snapshot.directory}: loading it raised {exc!r}{raised_at(exc)}"
+        raise SnapshotError(text, path=snapshot.directory) from exc
+
+
+async def fetch_snapshot(
+    log: SharedCommitLog, snapshots: SnapshotStore, source: MachineSource
+) -> None:
+    """Take over the newest snapshot that other nodes published, if it is newer."""
+    newest = LogId.ZERO
+    for own in await in_thread(snapshots.list):
+        await log.check_state(own.metadata.last_included)
+        with suppress(SnapshotError):  # `begin_state` tells of it
+            await in_thread(own.verify)
+            newest = own.metadata.last_included
+            break
+    directory = await in_thread(snapshots.new_directory, "fetched")
+    metadata = await log.fetch_snapshot(newest, directory)
+    if metadata is None:
+        await in_thread(remove_directory, directory)
+        return
+    check_readable(directory, metadata.format, source.formats())
+    await in_thread(snapshots.publish, directory, metadata)
+
+
+async def version_after(log: CommitLog, index: int) -> str | None:
+    """Look ahead for the version that the next version entry ends; None if there is none."""
+    if (last := log.last_log_id.index) > index:
+        async with aclosing(log.follow(index + 1)) as items:
+            async for item in items:
+                if isinstance(item, Committed):
+                    if change := first_change(item.entries.payloads):
+                        return change.old
+                    if item.entries.last_id.index >= last:
+                        break
+    return None
+
+
+async def refuse_gap(
+    machine: StateMachine,
+    applied: LogId,
+    log: CommitLog,
+    snapshots: SnapshotStore,
+    versions: Versions | None,
+) -> NoReturn:
+    """Raise the error for a log that begins after the newest snapshot that has installed."""
+    found = {one.metadata.format for one in await in_thread(snapshots.list)}
+    advice = "'dengine-sm recover' shows what is left and how to recover it"
+    if unlisted := {*map(as_declared, found - {*formats_of(machine)})}:
+        if versions is not None:
+            versions.require_listed(max(unlisted))
+        advice = (
+            f"A snapshot has format {max(unlisted)!r}: list it in readable_formats and "
+            f"load it, or start that version. Otherwise {advice}"
+        )
+    raise DataLossError(
+        f"{snapshots.directory.parent}: the log begins at index {log.first_index}, and no sound "
+        f"snapshot reaches that (the newest ends at {applied}); nothing was changed. {advice}",
+        path=snapshots.directory,
+    )

@@ -1,0 +1,97 @@
+"""What a starting node refuses: unknown formats, another machine's data, and a log with losses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dengine_sm._base.deprecation import adapter
+from dengine_sm._base.format_names import (
+    as_declared,
+    check_readable,
+    rename_advice,
+)
+from dengine_sm._base.signatures import offered
+from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.source import (
+    MachineSource,
+)
+from dengine_sm._locations.log_urls import CACHE_NAME
+from dengine_sm.contract import (
+    LogId,
+    Survives,
+)
+from dengine_sm.errors import (
+    ConfigError,
+    DataLossError,
+)
+from dengine_sm.log._optional import SupportsHeader
+from dengine_sm.log.contract import CommitLog, SupportsSegments
+from dengine_sm.node import _formats as formats
+from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._formats import EarlierDirectory
+
+
+async def open_directory(
+    directory: DataDirectory, source: MachineSource, log: CommitLog, require_data: bool, now_ms: int
+) -> None:
+    """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
+    # These checks precede the lock, which creates a file: a refused directory stays unchanged.
+    must_migrate = check_directory(directory, source, log)
+    await in_thread(directory.open, require_data)
+    # Asked again under the lock: another node may have migrated it meanwhile.
+    if must_migrate and formats.is_first_release(directory.path):
+        await adapter(EarlierDirectory).migrate(directory.path, source, now_ms)
+
+
+def check_directory(directory: DataDirectory, source: MachineSource | None, log: CommitLog) -> bool:
+    """Refuse a directory that the node cannot use; tell whether its log must be migrated.
+
+    Without `source`, the directory may be that of any machine.
+    """
+    path, segmented = directory.path, offered(log, SupportsSegments)
+    is_embedded = segmented is not None and segmented.segment_directory == directory.log
+    directory.refuse_moved()
+    directory.refuse_diverged()
+    if is_old := formats.is_first_release(path):
+        adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
+    elif is_embedded:
+        formats.refuse_foreign(path)
+    if source is not None:
+        # A cache says nothing about the log that is at its URL now; the header does.
+        asks_log = CACHE_NAME.fullmatch(path.name) and offered(log, SupportsHeader)
+        check_formats(source, path, checks_kind=not asks_log)
+    return is_old and is_embedded
+
+
+def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = True) -> None:
+    """Refuse a directory with a format that the node or its machine does not read."""
+    if not (stored := formats.stored_formats(data_dir)):
+        return
+    readable = source.formats()
+    for path, name in stored.items():
+        check_readable(path, name, readable)
+    if checks_kind and (source.survives is Survives.NOTHING or stored_by(data_dir) != source.name):
+        check_kind(readable, source, data_dir, stored.get(data_dir / "STATE", ""))
+
+
+def check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
+    """Refuse the data of another kind of machine: this one would reject all its commands."""
+    old, new = format.partition("/")[0], readable[0].partition("/")[0]
+    # 0.5.0 stored a custom machine without the prefix that `new` may have.
+    if format and old not in (new, as_declared(new)) and format not in readable:
+        text = (
+            f"{path}: holds the data of {old!r}, {source.name!r} has that of {new!r}; expected the "
+            "backend or --machine that it was written with"
+        )
+        raise ConfigError(text + rename_advice(format, readable[0]))
+
+
+def refuse_ahead(what: str, last: LogId, log: CommitLog, directory: DataDirectory) -> None:
+    """Raise `DataLossError` if a snapshot or a state ends after the log."""
+    if last > (end := log.last_log_id):
+        raise DataLossError(
+            f"{directory.path}: {what} ends at {last}, but the log ends at {end}: it has "
+            "lost committed entries, or is an older copy; nothing was changed. 'dengine-sm "
+            "recover' shows what is left and how to recover it",
+            path=directory.log,
+        )
