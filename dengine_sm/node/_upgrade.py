@@ -82,6 +82,8 @@ class Upgrade:
             await self._applier.wait_applied(0)
         versions.is_serving, self.is_pending = True, False
         if before == versions.own and not self._lacks_snapshot(newest):
+            if newest is not None and self._has_passed_over(newest):
+                await self._proposer.propose(b"")  # or a backup would be that snapshot again
             return False
         if not has_entry:  # an index has one snapshot, and this one may have an old one
             await self._proposer.propose(b"")
@@ -92,6 +94,11 @@ class Upgrade:
         """Leave the log at the version that it has."""
         self._versions.report_replay()
         self.is_pending = False
+
+    def _has_passed_over(self, newest: SnapshotMetadata) -> bool:
+        """Tell whether the state ends at a snapshot that this code could not load."""
+        start, applied = self._manager.replayed_from, self._applier.applied
+        return start is not None and start < applied.index and applied == newest.last_included
 
     def _lacks_snapshot(self, newest: SnapshotMetadata | None) -> bool:
         """Tell whether an earlier start may have ended between the entry and its snapshot."""
