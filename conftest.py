@@ -12,6 +12,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from support.effort import EFFORT
 
 # Shells start background jobs with SIGINT ignored, and child processes inherit that. Tests that
 # send Ctrl-C to a program need the default.
@@ -46,6 +47,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Move the kit's long checks to the slow tier; a test class cannot mark what it inherits."""
     if item.name in ("test_clause[nodes]", "test_a_restored_node_equals_its_twin"):
         item.add_marker(pytest.mark.slow)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave the exhaustive tests to longer runs."""
+    if EFFORT == 1:
+        left_out = [one for one in items if one.get_closest_marker("exhaustive")]
+        items[:] = [one for one in items if not one.get_closest_marker("exhaustive")]
+        config.hook.pytest_deselected(items=left_out)
 
 
 def pytest_collection_finish() -> None:
