@@ -21,7 +21,7 @@ PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS)
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-slow test-python bytecode test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
+.PHONY: run test test-kernel test-slow test-python bytecode test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
 
 # `make run BACKEND=lmdb` for another backend.
 run: $(INSTALLED)
@@ -30,6 +30,11 @@ run: $(INSTALLED)
 # The fast tier touches every package and plugin. The slow tier has all other tests.
 test: lint
 	$(PYTEST) -m 'not slow'
+
+# The fast tests of the kernel, which is the first tier of docs/explanation/architecture.md.
+KERNEL_TESTS := $(addprefix tests/,backup base log node storage) $(wildcard tests/test_*.py)
+test-kernel: $(INSTALLED)
+	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)
 
 test-slow: $(INSTALLED)
 	$(PYTEST) -m slow
