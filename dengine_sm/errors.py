@@ -28,12 +28,20 @@ DEngineError
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 
 class DEngineError(Exception):
     """Base of all errors that dengine_sm raises on purpose."""
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        """Let `pickle` and `copy` skip our constructors, which need more than `args`."""
+        cls = type(self)
+        if not getattr(cls.__init__, "__module__", "").startswith("dengine_sm"):
+            return super().__reduce__()  # a user's constructor may fill more than `vars`
+        return partial(cls.__new__, cls), self.args, vars(self)
 
 
 class NotRunningError(DEngineError):
