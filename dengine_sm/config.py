@@ -5,6 +5,7 @@ Later sources win: defaults, the file, `DENGINE_SM__SECTION__FIELD` variables, o
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 import json
 import os
@@ -17,8 +18,8 @@ from typing import Any
 import attrs
 from attrs.validators import ge, instance_of, lt, min_len
 
-from dengine_sm._base import inputs, location_text
-from dengine_sm._base.defaults import DATA_DIR, DefaultFloat, DefaultInt, DefaultText, is_given
+from dengine_sm._base import defaults, inputs, location_text
+from dengine_sm._base.defaults import is_given, keeps_defaults
 from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.retired_settings import Retired, retired
@@ -67,13 +68,14 @@ def _no_certificate(profile: object) -> None:
     max_batch_bytes=Retired(4 << 20, _BATCHES),
     apply_chunk_entries=Retired(1024, _BATCHES),
 )
+@keeps_defaults
 @attrs.frozen
 class NodeSection:
     """`[node]`: the node itself."""
 
-    name: str = attrs.field(default=DefaultText("node-1"), validator=min_len(1))
+    name: str = attrs.field(default=defaults.NODE_NAME, validator=min_len(1))
     """Shown in messages and in `status`."""
-    data_dir: Path = attrs.field(default=DATA_DIR, metadata={"parse": _data_dir})
+    data_dir: Path = attrs.field(default=defaults.DATA_DIR, metadata={"parse": _data_dir})
     """Holds log, state and snapshots; a relative path starts at the working directory."""
     require_data: bool = False
     """Refuse to start in an empty `data_dir`, so that an unmounted volume is noticed."""
@@ -86,11 +88,12 @@ class NodeSection:
     require_certificate=Retired("off", _CERTIFICATES, convert=_no_certificate),
     certificate=Retired(Path("certificate.json"), _CERTIFICATES),
 )
+@keeps_defaults
 @attrs.frozen
 class StateMachineSection:
     """`[state_machine]`: which backend."""
 
-    backend: str = DefaultText("file")
+    backend: str = defaults.BACKEND
     """Name of an installed backend; `dengine-sm backends` lists them."""
     options: dict[str, Any] = attrs.field(factory=dict, repr=_names_only)
     """The backend's own options; with `storage`, those of that one."""
@@ -98,6 +101,7 @@ class StateMachineSection:
     """If `backend` names a `Machine`: the backend that stores its state."""
 
 
+@keeps_defaults
 @attrs.frozen
 class LogSection:
     """`[log]`: which commit log."""
@@ -121,6 +125,7 @@ class LogSection:
     cleanup_retain_count=Retired(2, "two snapshots are kept; 'dengine-sm backup' saves others"),
     keep_log_entries=Retired(1000, "the log is kept from the oldest retained snapshot on"),
 )
+@keeps_defaults
 @attrs.frozen
 class SnapshotSection:
     """`[snapshot]`: when to take snapshots."""
@@ -131,7 +136,7 @@ class SnapshotSection:
 
 def _limit(value: object, field: Any) -> Any:
     """Return the number that a size or a duration stands for."""
-    if not is_given(value):
+    if value is defaults.NO_AGE or value is defaults.ONE_LIMIT:
         return value
     try:
         # Adding 0 refuses what is no number.
@@ -149,10 +154,33 @@ _LIMIT: Any = {**_WITH_UNIT, "validator": ge(0)}
 class HistorySection:
     """`[history]`: how far back snapshots and log reach; without a limit, two snapshots."""
 
-    max_age_s: float = attrs.field(default=DefaultFloat(0), **_LIMIT)
+    max_age_s: float = attrs.field(default=defaults.NO_AGE, **_LIMIT)
     """Keep the history so long, such as `30d` or a `timedelta`, unless it exceeds `max_bytes`."""
-    max_bytes: int = attrs.field(default=DefaultInt(0), **_LIMIT)
+    max_bytes: int = attrs.field(default=0, **_LIMIT)
     """Keep so much of snapshots and log, such as `10GB`, unless it is older than `max_age_s`."""
+
+    def __getstate__(self) -> dict[str, object]:
+        """Mark the limits that were not given."""
+        age, size = self.max_age_s, self.max_bytes
+        is_unset = not size and (age is defaults.NO_AGE or age is defaults.ONE_LIMIT)
+        size = defaults.DefaultInt() if is_unset else size
+        return {"max_age_s": defaults.marked(age), "max_bytes": size}
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        """Construct the section from the limits that were given."""
+        marks = defaults.DefaultFloat, defaults.DefaultInt
+        _init_history(self, **{k: v for k, v in state.items() if not isinstance(v, marks)})
+
+
+@functools.wraps(_init_limits := HistorySection.__init__)
+def _init_history(self: HistorySection, /, *args: Any, **kwargs: Any) -> None:
+    _init_limits(self, *args, **kwargs)
+    given = [*map(is_given, (*args, *kwargs.values()))]
+    if given == [True] and not self.max_age_s:
+        object.__setattr__(self, "max_age_s", defaults.ONE_LIMIT)
+
+
+HistorySection.__init__ = _init_history  # type: ignore[method-assign, assignment]  # attrs does not tell what was passed
 
 
 def _target(value: object) -> str:
@@ -168,6 +196,7 @@ def _interval(_section: Any, attribute: Any, value: float) -> None:
         raise ValueError(f"{attribute.name}: expected 10ms to 1h, observed {value:g} seconds")
 
 
+@keeps_defaults
 @attrs.frozen
 class BackupSection:
     """`[backup]`: the continuous backup of the log `embedded`."""
@@ -232,6 +261,7 @@ _ADDRESS, _LISTEN, _FILE = {"parse": _address}, {"parse": _listen_address}, {"pa
 
 
 @retired(max_message_bytes=Retired(20 << 20, to=("max_request_bytes", "max_answer_bytes")))
+@keeps_defaults
 @attrs.frozen
 class ServerSection:
     """`[server]`: the network service."""
@@ -293,6 +323,7 @@ def is_loopback(address: str) -> bool:
         return host == "localhost"
 
 
+@keeps_defaults
 @attrs.frozen
 class NodeConfig:
     """Everything a node can be told; `NodeConfig()` is a working default."""
