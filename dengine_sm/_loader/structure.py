@@ -8,7 +8,7 @@ from typing import Any
 
 from dengine_sm._base.places import defined_at
 from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
-from dengine_sm._loader.capabilities import check_capabilities, has_other_reads
+from dengine_sm._loader.capabilities import check_capabilities
 from dengine_sm.contract import (
     StateMachine,
 )
@@ -31,8 +31,9 @@ _STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
     ),
 }
 
+_SNAPSHOT_METHODS = "generate_snapshot_data", "apply_snapshot_from_file"
 _NEEDED: Mapping[type, str] = {
-    StateMachine: "apply_chunk last_applied get generate_snapshot_data apply_snapshot_from_file",
+    StateMachine: "apply_chunk last_applied generate_snapshot_data apply_snapshot_from_file",
     SupportsSharedReaders: "open_shared_reader",
     CommitLog: "append follow bytes_since",
     SharedCommitLog: "read_barrier",
@@ -49,7 +50,18 @@ def check_instance(name: str, machine: object) -> None:
     Raises:
         PluginError: `findings` has everything that was found.
     """
-    refuse("state machine", name, check_and_warn(name, machine), machine)
+    findings = check_and_warn(name, machine)
+    if findings == [f"{one}: {ONLY_A_STUB}" for one in _SNAPSHOT_METHODS]:
+        # Release 0.4.0 runs such an instance. It writes no snapshot, so its log stays whole.
+        _warn_of_stubs(machine, StateMachine)
+    else:
+        refuse("state machine", name, findings, machine)
+
+
+def check_can_install(machine: object) -> None:
+    """Raise `PluginError` if a stub would pass over a stored snapshot, and so lose its state."""
+    if (name := "apply_snapshot_from_file") in stubs_in(machine, StateMachine):
+        refuse("state machine", type(machine).__name__, [f"{name}: {ONLY_A_STUB}"], machine)
 
 
 def check_shared_reader(name: str, engine: object) -> None:
@@ -109,8 +121,7 @@ def _store_findings(store: object, is_open: bool) -> list[str]:
 
 def check_structure(machine: Any) -> list[str]:
     """Compare a machine's methods with the contract's; return what differs."""
-    findings = check_capabilities(machine)[0] + missing_in(machine, StateMachine)
-    return [one for one in findings if one != f"get: {ONLY_A_STUB}" or not has_other_reads(machine)]
+    return check_capabilities(machine)[0] + missing_in(machine, StateMachine)
 
 
 def check_and_warn(name: str, machine: object) -> list[str]:
