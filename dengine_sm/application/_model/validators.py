@@ -7,6 +7,7 @@ list the second time. Such a crash says nothing about the value, so it is only a
 from __future__ import annotations
 
 import sys
+from collections.abc import Hashable
 from opcode import opmap
 from traceback import walk_tb
 from types import CodeType
@@ -16,7 +17,7 @@ import attrs
 
 from dengine_sm.application._doubts import Code, Doubt, StrictError, doubt
 from dengine_sm.application._json.pydantic_rules import is_pydantic
-from dengine_sm.application._types import records
+from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application.failures import Rejected
 
 _REFUSALS = ValueError, AssertionError, Rejected, StrictError
@@ -24,15 +25,16 @@ _WRONG_KIND = TypeError, AttributeError
 """What Python raises when code meets a kind of value that it does not expect."""
 
 
-def judge(code: Code, cls: type, error: Exception, *, was_sent: bool) -> None:
+def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> None:
     """Raise the error of a validator again if it refuses the call, and otherwise a doubt.
 
     Within one process, earlier releases have run a call despite any error but `_REFUSALS`.
     """
     if isinstance(error, _REFUSALS) or isinstance(error.__cause__, _REFUSALS):
         raise error
+    cls = type(record)
     only_checks = attrs.has(cls) and not records.post_init_of(cls)
-    if only_checks or (was_sent and not _may_be_of_own_result(cls, error)):
+    if only_checks or (was_sent and not _may_be_of_own_result(record, error)):
         # As a ValueError, it also refuses the records that contain this one.
         raise ValueError(f"{cls.__name__}: {type(error).__name__}: {error}") from error
     frames = [*walk_tb(error.__traceback__)]
@@ -41,13 +43,29 @@ def judge(code: Code, cls: type, error: Exception, *, was_sent: bool) -> None:
     doubt(Doubt.CRASHED_VALIDATOR, cls.__qualname__, name, code=code, line=own[-1] if own else "")
 
 
-def _may_be_of_own_result(cls: type, error: Exception) -> bool:
+def _may_be_of_own_result(record: object, error: Exception) -> bool:
+    cls = type(record)
+    if isinstance(error, (*_WRONG_KIND, LookupError)) and _is_immutable(record):
+        return True  # it still has the values that its validators have left
     if _is_own_raise(cls, error):
         return False
     if not is_pydantic(cls):  # a post-init method
         return isinstance(error, _WRONG_KIND)
     ran = {frame.f_code for frame, _ in walk_tb(error.__traceback__)}
     return isinstance(error, (*_WRONG_KIND, LookupError)) and ran.isdisjoint(_after_validators(cls))
+
+
+def _is_immutable(value: Any) -> bool:
+    """Tell whether neither a storable value nor anything in it can change."""
+    cls = type(value)
+    if records.has_fields(cls):
+        return records.is_record(cls) and _is_immutable((*records.values_of(value).values(),))
+    if pydantic_support.is_model(cls):
+        fields = vars(value) | (value.model_extra or {})
+        return bool(cls.model_config.get("frozen")) and _is_immutable((*fields.values(),))
+    if isinstance(value, tuple | frozenset):
+        return all(map(_is_immutable, value))
+    return isinstance(value, Hashable)
 
 
 def _is_own_raise(cls: type, error: Exception) -> bool:

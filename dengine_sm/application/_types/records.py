@@ -20,7 +20,7 @@ from dengine_sm.application._types.scalars import SCALARS
 
 _LEAVES = frozenset(SCALARS)
 _TEXT = str, bytes, UserString
-_Excuse = Callable[[type, Exception], None]
+_Excuse = Callable[[Any, Exception], None]
 
 
 def has_fields(cls: type) -> bool:
@@ -181,7 +181,7 @@ def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
 def validate(value: Any, excuse: _Excuse | None = None) -> None:
     """Run the validators of all records in a value that a client has sent; change nothing.
 
-    `excuse` gets the class and the error of a record that fails. If it returns, the check goes on.
+    `excuse` gets a record that fails, and its error. If it returns, the check goes on.
     """
     cls: Any = type(value)
     if cls not in _LEAVES and (validator := _validator_of(cls)):
@@ -190,7 +190,7 @@ def validate(value: Any, excuse: _Excuse | None = None) -> None:
         except Exception as exc:
             if excuse is None:
                 raise
-            excuse(cls, exc)
+            excuse(value, exc)
 
 
 @lru_cache(1024)
