@@ -79,6 +79,10 @@ class Doubt(Enum):
         "{call} removes a record with a value in {}, and inserts a similar one from a caller that "
         "is missing this field. If that is the same record, move the stored one instead"
     )
+    MAY_BE_MOVED = (
+        "{call} removes a record with a value in {}, and stores another without that value. If "
+        "that is the same record, move the stored one and then change it"
+    )
     MAY_BE_DEFAULT = (
         "{call} has changed {} for an older caller, whose argument has only the default in that "
         "field. If the new value depends on it, read the stored value instead"
@@ -140,7 +144,8 @@ def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") 
     code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
     function = code.function
     text = kind.text(*details, function=function)
-    if code.is_strict:
+    # Evicting one record while inserting an unrelated one looks the same, and is right.
+    if code.is_strict and kind is not Doubt.MAY_BE_MOVED:
         raise StrictError(f"{line and f'{line}: '}{refusal(text)}")
     line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
     warn_once("dengine_sm.application", "%s%s", line and f"{line}: ", text, source=function)

@@ -2,7 +2,8 @@
 
 A built record gets the newer fields of the record that it overwrites, or their defaults. That is
 wrong if it is a copy, which Python does not record. So the command fails where a copy is proven
-and a value is lost, and raises a doubt where a record may be a copy.
+and a value is lost, and raises a doubt where a record may be a copy. After a removal, any built
+record may be one.
 """
 
 from __future__ import annotations
@@ -128,6 +129,8 @@ class Copies:
         """By content, the original and the traces of the record that was encoded last."""
         self._inserted: set[bytes] = set()
         self._inserted_traces: set[Trace] = set()
+        self._untraced: set[str] = set()
+        """The classes of the stored records whose originals are not known, if they have any."""
         self._arguments: set[Trace] = set()
         """The contents and values of the caller's inserted records, which may be copies of any."""
         self._resent: set[Value] = set()
@@ -167,6 +170,7 @@ class Copies:
     def insert(self, shape: RecordShape, new: Any, *, is_argument: bool = False) -> None:
         """Note a built record that overwrites none."""
         self._inserted.add(encode(new))
+        self._untraced.add(shape.name)
         if is_argument:
             self._arguments |= {_content(shape, new), *_fields(shape, new)}
         self._inserted_traces |= self._find(shape, new)[1]
@@ -192,6 +196,7 @@ class Copies:
                 if original.content == _content(shape, new):
                     self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
             return
+        self._untraced.add(shape.name)
         # A value that the overwritten record has too says nothing about another one.
         for trace in traces:
             for values in self._traced.get(trace, ()) if trace[1] in {"", *changed} else ():
@@ -242,6 +247,17 @@ class Copies:
             if value in similar or value in self._resent:
                 kind = Doubt.MAY_BE_COPY if value in similar else Doubt.MAY_BE_RESENT
                 self.doubt(kind, *value[:2], self.lines.get(value[0], ""))
+        self._note_moved(balance)
+
+    def _note_moved(self, balance: Counter[Value]) -> None:
+        """Doubt each field that has fewer values: a copy may differ in every known field."""
+        fewer = Counter[tuple[str, str]]()
+        for value, count in balance.items():
+            fewer[value[:2]] += count
+        doubted = {field for _, field in self.doubts}
+        for cls, key in sorted(+fewer):
+            if cls in self._untraced and f"{cls}.{key}" not in doubted:
+                self.doubt(Doubt.MAY_BE_MOVED, cls, key, self.lines[cls])
 
     def _note_resent(self, shape: Shape, old: Any, new: Any) -> None:
         """Put at stake the records that have left a row, and that the caller has sent again."""

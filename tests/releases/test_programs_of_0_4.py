@@ -1,0 +1,202 @@
+"""Machines and commands that release 0.4.0 ran, or kept from losing a field."""
+
+import pytest
+from application.test_rolled_back_code import CREDITS, STRICT, releases, send
+from node.test_loader import Plain
+from node.test_loader_advice import ported
+from support.applications import node_of, program
+from support.site import run
+
+from dengine_sm import (
+    DEngineError,
+    NodeBuilder,
+    NodeConfig,
+    PluginError,
+    StateMachine,
+    UnsupportedError,
+)
+from dengine_sm.application._model.operations import result_of
+from dengine_sm.config import NodeSection
+
+SNAPSHOTS = "generate_snapshot_data", "apply_snapshot_from_file"
+SHOP = """
+import pydantic
+
+COUNTRIES = {{"de": "Germany"}}
+
+def checked(code):
+    if code not in COUNTRIES:
+        raise TypeError(code)
+    return COUNTRIES[code]
+
+class Size(Enum):
+    SMALL = 1
+
+class Seat(NamedTuple):
+    row: int
+
+{record}
+
+@dataclasses.dataclass(frozen=True)
+class Parcel:
+    to: tuple[Address, ...]
+
+class Shop(Machine):
+    @command
+    def add(self, parcels: list[Parcel]) -> str:
+        return parcels[0].to[0].country
+"""
+CLASS = """
+@{decorator}
+class Address:
+    country: str
+    more: {more}
+
+    def {hook}(self):
+        object.__setattr__(self, "country", {convert})
+"""
+MODEL = """
+class Address(pydantic.BaseModel, frozen={frozen}):
+    country: str
+    more: {more}
+
+    @pydantic.model_validator(mode="after")
+    def convert(self):
+        self.__dict__["country"] = {convert}
+        return self
+"""
+POST_INIT = {
+    "dataclasses.dataclass": "__post_init__",
+    "pydantic.dataclasses.dataclass": "__post_init__",
+    "attrs.define": "__attrs_post_init__",
+}
+KINDS = [*POST_INIT, "model"]
+
+
+def builder_in(directory):
+    return NodeBuilder(NodeConfig(NodeSection(data_dir=directory / "node")))
+
+
+@pytest.mark.parametrize("is_instance", [False, True])
+async def test_a_machine_without_get_runs_and_its_reads_raise(tmp_path, caplog, is_instance):
+    cls = ported(Plain, StateMachine, "get")
+    machine = cls(tmp_path / "own") if is_instance else cls
+
+    async with builder_in(tmp_path).state_machine(machine).build() as node:
+        assert (await node.propose(b"a")).index == 1
+        with pytest.raises(UnsupportedError, match="has no get"):
+            await node.read(b"a")
+
+    assert "which does nothing, for: is_running, get" in caplog.text
+
+
+async def test_an_instance_without_snapshots_runs_on_its_log(tmp_path, caplog):
+    cls = ported(Plain, StateMachine, *SNAPSHOTS)
+
+    for index in (1, 2):
+        async with builder_in(tmp_path).state_machine(cls(tmp_path / "own")).build() as node:
+            assert index == (await node.propose(b"a")).index
+
+    assert ", ".join(SNAPSHOTS) in caplog.text
+
+
+async def test_an_instance_without_snapshots_does_not_skip_a_stored_one(tmp_path):
+    async with builder_in(tmp_path).state_machine(Plain).build() as node:
+        await node.propose(b"a")
+        await node.take_snapshot()
+    machine = ported(Plain, StateMachine, *SNAPSHOTS)(tmp_path / "own")
+
+    with pytest.raises(PluginError, match="apply_snapshot_from_file: missing"):
+        async with builder_in(tmp_path).state_machine(machine).build():
+            pass
+
+
+async def add(directory, kind, *, frozen, more, value, convert="COUNTRIES[self.country]"):
+    """Send an address as a client does, and return the command's result."""
+    decorator, hook = f"{kind}(frozen={frozen})", POST_INIT.get(kind)
+    record = (CLASS if hook else MODEL).format(
+        decorator=decorator, hook=hook, frozen=frozen, more=more, convert=convert
+    )
+    module = program(SHOP.format(record=record))
+    parcels = eval(f"[Parcel((Address(country='de', more={value}),))]", vars(module))
+    async with node_of(module.Shop, directory) as node:
+        answer = await node.propose(module.Shop.add.to_bytes((parcels,), {}))
+    return result_of(module.Shop.add, answer)
+
+
+@pytest.mark.parametrize("convert", ["COUNTRIES[self.country]", "checked(self.country)"])
+@pytest.mark.parametrize("kind", KINDS)
+async def test_an_immutable_record_may_convert_its_input(tmp_path, caplog, kind, convert):
+    more = "tuple[Seat, Size, frozenset[date], Decimal | None]"
+    value = "(Seat(1), Size.SMALL, frozenset([date.min]), None)"
+
+    observed = await add(tmp_path, kind, frozen=True, more=more, value=value, convert=convert)
+
+    assert observed == "Germany"
+    assert "a validator of Address raised" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("frozen", "more", "value"), [(False, "int", "1"), (True, "tuple[list[int]]", "([1],)")]
+)
+@pytest.mark.parametrize("kind", ["dataclasses.dataclass", "attrs.define", "model"])
+async def test_a_record_that_may_have_changed_stays_refused(tmp_path, kind, frozen, more, value):
+    with pytest.raises((TypeError, DEngineError), match="run again"):
+        await add(tmp_path, kind, frozen=frozen, more=more, value=value)
+
+
+def warnings_about(field, caplog):
+    return [text for text in caplog.messages if field in text and "Site.take" in text]
+
+
+EDITED = "replace(%s, name='NEW', age=31, visited=[])"
+
+
+@pytest.mark.parametrize(
+    ("code", "edits"),
+    [
+        (f"self.users[3] = {EDITED % 'self.users.pop(1)'}", []),
+        (f"self.users[3] = {EDITED % 'self.users.pop(1)'}", [STRICT]),
+        (f"self.users[2] = {EDITED % 'self.users.pop(1)'}", []),
+        (f"self.owner = {EDITED % 'self.queue.pop()'}", []),
+        (f"self.named['a'] = {EDITED % 'self.users[1]'}; self.users.clear()", []),
+        (f"later(self, 'pass', {EDITED % 'self.users.pop(1)'})", []),
+        ("del self.users[1]; self.users[3] = user", []),
+    ],
+)
+async def test_a_copy_that_differs_in_every_field_gets_one_warning(tmp_path, caplog, code, edits):
+    old, _ = await releases(tmp_path, *edits)
+
+    async with node_of(old, tmp_path) as node:
+        await send(node, old, code)
+
+    (text,) = warnings_about("User.credit", caplog)
+    assert "Site.take removes a record with a value in User.credit, and stores another" in text
+
+
+async def test_an_older_caller_that_replaces_a_record_gets_the_warning(tmp_path, caplog):
+    old, new = await releases(tmp_path)
+
+    async with node_of(new, tmp_path) as node:
+        await send(node, old, "del self.users[1]; self.users[3] = user")
+
+    assert len(warnings_about("User.credit", caplog)) == 1
+
+
+@pytest.mark.parametrize(
+    ("code", "credits"),
+    [
+        ("del self.users[1]", {2: 200}),
+        ("self.users[3] = self.users.pop(1); self.users[1] = User('eve')", {1: 0, 2: 200, 3: 100}),
+        ("later(self, 'pass', self.users.pop(1))", {2: 200}),
+        ("del self.users[1]; self.users[2] = replace(self.users[2], age=31)", {2: 200}),
+    ],
+)
+async def test_a_removal_or_a_move_alone_gets_no_warning(tmp_path, caplog, code, credits):
+    old, new = await releases(tmp_path)
+
+    async with node_of(old, tmp_path) as node:
+        await send(node, old, code)
+
+    assert warnings_about("User.credit", caplog) == []
+    assert repr(credits) == await run(new, tmp_path, show=CREDITS)
