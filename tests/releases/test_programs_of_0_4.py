@@ -11,7 +11,6 @@ from dengine_sm import (
     DEngineError,
     NodeBuilder,
     NodeConfig,
-    PluginError,
     StateMachine,
     UnsupportedError,
 )
@@ -100,15 +99,22 @@ async def test_an_instance_without_snapshots_runs_on_its_log(tmp_path, caplog):
     assert ", ".join(SNAPSHOTS) in caplog.text
 
 
-async def test_an_instance_without_snapshots_does_not_skip_a_stored_one(tmp_path):
+async def test_an_instance_without_snapshots_does_not_skip_a_stored_one(tmp_path, caplog):
     async with builder_in(tmp_path).state_machine(Plain).build() as node:
         await node.propose(b"a")
         await node.take_snapshot()
-    machine = ported(Plain, StateMachine, *SNAPSHOTS)(tmp_path / "own")
+    applied = []
 
-    with pytest.raises(PluginError, match="apply_snapshot_from_file: missing"):
-        async with builder_in(tmp_path).state_machine(machine).build():
-            pass
+    async def apply_chunk(self, chunk):
+        applied.extend(entry.data for entry in chunk if entry.data)
+        return await Plain.apply_chunk(self, chunk)
+
+    machine = ported(Plain, StateMachine, *SNAPSHOTS, apply_chunk=apply_chunk)(tmp_path / "own")
+    async with builder_in(tmp_path).state_machine(machine).build() as node:
+        await node.propose(b"b")
+
+    assert applied == [b"a", b"b"]
+    assert "apply_snapshot_from_file: missing" in caplog.text
 
 
 async def add(directory, kind, *, frozen, more, value, convert="COUNTRIES[self.country]"):
