@@ -90,6 +90,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
 import attrs
 
+from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.signatures import attribute, mismatches
 from dengine_sm._base.threads import awaited
@@ -127,6 +128,7 @@ class LogId:
 LogId.ZERO = LogId(0, 0)
 
 
+@keeps_defaults
 @attrs.frozen
 class Entry:
     """A committed log entry. Its times are set once, by the node that appends it."""
@@ -191,6 +193,7 @@ class SnapshotMetadata:
     """Names the layout of the directory, such as `kv/3`."""
 
 
+@keeps_defaults
 @attrs.frozen
 class ScanResult:
     """A range, read at one point in time."""

@@ -17,7 +17,7 @@ from dengine_sm._backup.targets import open_target
 from dengine_sm._base import inputs
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._base.defaults import is_given
+from dengine_sm._base.defaults import ONE_LIMIT, is_given
 from dengine_sm._base.location_text import expanded
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.points_in_time import Moment
@@ -277,6 +277,5 @@ def history_in(config: NodeConfig) -> HistorySection | None:
 
     `config show` writes both limits as 0 into every file. That must not delete any history.
     """
-    given = [*map(is_given, attrs.astuple(config.history))]
-    is_as_shown = all(given) and config.history == HistorySection()
-    return config.history if any(given) and not is_as_shown else None
+    history = config.history
+    return history if any(attrs.astuple(history)) or history.max_age_s is ONE_LIMIT else None

@@ -140,12 +140,6 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
     return broken, ignored
 
 
-def has_other_reads(machine: object) -> bool:
-    """Tell whether a machine can be read without its `get`."""
-    reads = {"handle_query", "query", "scan_prefix", "get_many"} - {*stubs_in(machine, *_LENIENT)}
-    return any(callable(attribute(machine, name)) for name in reads)
-
-
 class Capabilities(_SupportsRevisions):
     """A machine's optional methods. A missing read raises; any other missing method is None."""
 

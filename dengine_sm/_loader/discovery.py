@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import attrs
 import pluggy
 
+from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
 from dengine_sm._base.places import raised_at
 from dengine_sm._loader import hooks
@@ -46,6 +47,7 @@ BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
 """The plugin of this project for each scheme, so that an error can say what to install."""
 
 
+@keeps_defaults
 @attrs.frozen
 class Installed:
     """An entry point, and what it registers."""

@@ -15,6 +15,7 @@ from dengine_sm._base.format_names import (
 )
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._loader.structure import check_can_install
 from dengine_sm._loader.traits import traits_of
 from dengine_sm.contract import (
     SnapshotMetadata,
@@ -118,6 +119,7 @@ def as_machine_sees(metadata: SnapshotMetadata) -> SnapshotMetadata:
 
 async def install_into(machine: StateMachine, metadata: SnapshotMetadata, directory: Path) -> None:
     """Fill an empty machine from a stored snapshot."""
+    check_can_install(machine)
     await machine.apply_snapshot_from_file(as_machine_sees(metadata), directory)
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import attrs
 
+from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.deprecation import loaded
 from dengine_sm.contract import Entry, Outcome
 
@@ -30,6 +31,7 @@ class Model(Protocol):
         ...
 
 
+@keeps_defaults
 @attrs.frozen(eq=False)
 class Workload:
     """Commands for a machine that is not key-value, and how to read its state.

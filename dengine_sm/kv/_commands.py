@@ -15,10 +15,12 @@ from typing import Any, Literal, TypeAlias, get_args
 import attrs
 
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.defaults import keeps_defaults
 
 COMMAND_SET = "kv/3"
 
 
+@keeps_defaults
 @attrs.frozen
 class Put:
     """Set `key` to `value`."""
@@ -34,6 +36,7 @@ class Put:
     """Whether the answer in a transaction has what the key was before."""
 
 
+@keeps_defaults
 @attrs.frozen
 class Delete:
     """Make a key absent, or all keys of a range; applied also when there is none."""

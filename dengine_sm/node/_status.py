@@ -10,6 +10,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._backup.shipper import BackupStatus
+from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.source import as_machine_sees
@@ -27,6 +28,7 @@ class _Counted:
     __slots__ = ("_count",)
 
 
+@keeps_defaults
 @attrs.frozen
 class NodeStatus(_Counted):
     """The state of a node, as the node itself knows it."""

@@ -51,8 +51,7 @@ def refusal(builder, machine):
 
 
 @pytest.mark.parametrize(
-    "name",
-    ["apply_chunk", "last_applied", "get", "generate_snapshot_data", "apply_snapshot_from_file"],
+    "name", ["apply_chunk", "last_applied", "generate_snapshot_data", "apply_snapshot_from_file"]
 )
 def test_a_stub_that_the_node_needs_is_refused(builder, tmp_path, name):
     cls = ported(Plain, StateMachine, name)

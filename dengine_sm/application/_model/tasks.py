@@ -30,6 +30,7 @@ import attrs
 
 from dengine_sm._base import tracing
 from dengine_sm._base.codec import decode_pair, encode
+from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import (
@@ -362,6 +363,7 @@ def _uuid_of(digits: str) -> str:
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
 
+@keeps_defaults
 @attrs.frozen
 class PendingTask:
     """A task that has not succeeded yet."""

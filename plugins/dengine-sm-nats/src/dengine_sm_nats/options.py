@@ -103,3 +103,12 @@ class NatsLogOptions:
     def _check_token(self, _: Any, token: str | None) -> None:
         if token is not None and (self.user is not None or self.password is not None):
             raise ValueError("token: expected either a token, or a user and a password")
+
+    def __getstate__(self) -> dict[str, object]:
+        """Return the options for a pickle."""
+        return attrs.asdict(self, recurse=False)
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        """Load a pickle, which may be of a release with fewer options."""
+        for name, value in {"token": None, **state}.items():
+            object.__setattr__(self, name, value)
