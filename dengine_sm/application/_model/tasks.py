@@ -47,7 +47,8 @@ from dengine_sm.application._containers.layout import (
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._doubts import RUNNING
 from dengine_sm.application._model.operations import named
-from dengine_sm.application._model.timers import MILLISECOND, code_of
+from dengine_sm.application._model.task_retry_delay import backoff_ms, checked_delays, quarantine_ms
+from dengine_sm.application._model.timers import code_of
 from dengine_sm.application._types.passed_on import passed_on
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
@@ -70,8 +71,6 @@ FAILED, PARKED = 1 << 60, 1 << 61
 LEASE_MS = 5000
 EXAMPLES = 3
 """How many jobs of each state the status names."""
-_RETRY_DELAY, _MAX_RETRY_DELAY = timedelta(seconds=1), timedelta(minutes=5)
-_FIRST_QUARANTINE_MS, _LONGEST_QUARANTINE_MS = 30_000, 86_400_000
 _TIMEOUT = timedelta(minutes=5)
 _MOST_AT_START = 1000
 """How many tasks a node may read to find stray trace contexts, without a slow start."""
@@ -80,30 +79,6 @@ _PAIRS = Column(Codec(list, tuple))
 
 class PermanentError(Exception):
     """Raise it in a task to fail for good: no attempt follows, unless an operator asks for one."""
-
-
-def backoff_ms(
-    failures: int, first: timedelta = _RETRY_DELAY, longest: timedelta = _MAX_RETRY_DELAY
-) -> int:
-    """Return the pause after an attempt, given how many had failed before it."""
-    return min(first // MILLISECOND << min(failures, 64), longest // MILLISECOND)
-
-
-def _checked_delays(name: str, first: object, longest: object) -> tuple[timedelta, timedelta]:
-    """Return the first and the longest pause; a default gives way to the value that is given."""
-    given: dict[str, timedelta] = {}
-    for option, delay in {"retry_delay": first, "max_retry_delay": longest}.items():
-        if isinstance(delay, timedelta):
-            if delay < MILLISECOND:
-                raise ValueError(f"{name}: {option}: expected at least 1 ms, observed {delay}")
-            given[option] = delay
-        elif delay is not None:
-            raise TypeError(f"{name}: {option}: expected a timedelta, observed {delay!r:.80}")
-    low = given.get("retry_delay", min([_RETRY_DELAY, *given.values()]))
-    high = given.get("max_retry_delay", max(_MAX_RETRY_DELAY, low))
-    if high < low:
-        raise ValueError(f"{name}: max_retry_delay: expected at least {low}, observed {high}")
-    return low, high
 
 
 class Task(Generic[P, R]):
@@ -124,7 +99,7 @@ class Task(Generic[P, R]):
         self.function, self.timeout, self._names = function, timeout, names
         self.attempts = attempts
         self.name: str = function.__name__
-        self._delays = _checked_delays(self.name, retry_delay, max_retry_delay)
+        self._delays = checked_delays(self.name, retry_delay, max_retry_delay)
         update_wrapper(self, function, updated=())
         self._signature = inspect.signature(function)
         parameters = self._signature.parameters.values()
@@ -481,8 +456,7 @@ class Tasks:
 
     def _back_off(self, now_ms: int, *, is_longer: bool) -> None:
         retries = layout.read(self._rows, TASK_RETRY, [0, 0])[1] + 1 if is_longer else 0
-        pause_ms = min(_FIRST_QUARANTINE_MS * 4 ** min(retries, 20), _LONGEST_QUARANTINE_MS)
-        self._rows.update({TASK_RETRY: encode([now_ms + pause_ms, retries])})
+        self._rows.update({TASK_RETRY: encode([now_ms + quarantine_ms(retries), retries])})
 
     def signatures(self) -> list[list[Any]]:
         """Return the signatures, the oldest first."""

@@ -20,6 +20,7 @@ import attrs
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.tracing import Carrier
 from dengine_sm.application._model import spans
+from dengine_sm.application._model.task_retry_delay import backoff_ms
 from dengine_sm.application._model.tasks import (
     CURRENT,
     DEFERRED,
@@ -28,7 +29,6 @@ from dengine_sm.application._model.tasks import (
     MissingTaskError,
     PendingTask,
     PermanentError,
-    backoff_ms,
     code_in,
     is_edited,
     stored_call,
