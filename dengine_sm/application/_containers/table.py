@@ -23,7 +23,6 @@ from dengine_sm.application._containers.btree import GROWS_AS_RELEASED, Addition
 from dengine_sm.application._containers.containers import (
     COPIES,
     Changes,
-    Detached,
     Discarded,
     MappingContainer,
     StateDict,
@@ -46,9 +45,14 @@ from dengine_sm.application._containers.table_reader import (
     index_entry,
     item_key,
 )
+from dengine_sm.application._containers.unique_check import (
+    UniqueViolation,
+    require_free,
+    require_unique,
+)
 from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
-from dengine_sm.application.failures import DeployPending, Rejected
+from dengine_sm.application.failures import DeployPending
 from dengine_sm.storage._overlay import Overlay
 
 K = TypeVar("K")
@@ -59,16 +63,6 @@ _LENGTH = Struct(">q16x")
 _EMPTY = _LENGTH.pack(0)
 _BY_KEY = {"": Order()}
 _UNREAD: Any = object()
-
-
-class UniqueViolation(Rejected):
-    """A unique index has another row with the same value; nothing was changed."""
-
-    index: str
-    """Its fields, with commas between them."""
-
-    def __str__(self) -> str:
-        return f"another row has the same {self.index}"
 
 
 class IndexNotReady(DeployPending):
@@ -391,9 +385,9 @@ class Table(MappingContainer[K, V]):
             for fields in sorted(now.keys() - was.keys() if was else now):
                 added.append((prefix, entry := self._entry_of(name, fields, sort)))
                 if now[fields] and later is None:
-                    self._require_free(name, self._tree(prefix, changes), fields, entry)
+                    require_free(self, name, self._tree(prefix, changes), fields, entry)
                 elif now[fields] and later is not None:
-                    later.append(partial(self._require_unique, name, fields, sort))
+                    later.append(partial(require_unique, self, name, fields, sort))
         if item is None:
             self._tree(trees[""], changes).remove(sort)
             length -= 1
@@ -439,21 +433,6 @@ class Table(MappingContainer[K, V]):
         if len(fields) > LONGEST_SORT_KEY:
             _limited(fields, f"the value for the index {self._in_force[name].label!r}")
         return index_entry(fields, sort)
-
-    def _require_free(self, name: str, tree: Tree, fields: bytes, entry: bytes) -> None:
-        """Raise if a unique index has another entry with some value."""
-        for other in tree.walk(fields, fields + END):
-            if other != entry:
-                if self._identity_map is not None:  # see `__setitem__`
-                    self._identity_map.note_indexed(self._key, sort_key_in(other))
-                raise UniqueViolation(index=self._in_force[name].label)
-
-    def _require_unique(self, name: str, fields: bytes, sort: bytes) -> None:
-        """Raise if a row still has some value in an index, and so does another."""
-        if not isinstance(self._rows, Detached) and (prefix := self._trees()[0].get(name)):
-            entries = [*self._tree(prefix, {}).walk(fields, fields + END)]
-            if len(entries) > 1 and index_entry(fields, sort) in entries:
-                raise UniqueViolation(index=self._in_force[name].label)
 
     def _renew_bounds(self) -> None:
         changes = Changes()
@@ -558,7 +537,7 @@ class Table(MappingContainer[K, V]):
                     for fields, is_unique in self._index_keys(row, [name])[name].items():
                         entry = self._entry_of(name, fields, sort)
                         if is_unique:
-                            self._require_free(name, tree, fields, entry)
+                            require_free(self, name, tree, fields, entry)
                         tree.add(entry)
                 except (UniqueViolation, TypeError, ValueError) as exc:
                     field = self._key[1:].decode(errors="replace")
@@ -587,11 +566,6 @@ def _header(length: int, trees: Mapping[str, bytes], unready: list[str]) -> byte
 def _trees_in(rest: bytes | None) -> tuple[Mapping[str, bytes], Sequence[str]]:
     trees, unready = decode_prefix(rest) if rest else ({}, [])
     return trees, unready
-
-
-def sort_key_in(entry: bytes) -> bytes:
-    """Return the sort key of the row that an entry of an index belongs to."""
-    return entry[-2 - int.from_bytes(entry[-2:], "big") : -2]
 
 
 def _limited(sort: bytes, what: str) -> bytes:

@@ -135,3 +135,8 @@ def item_key(prefix: bytes, sort: bytes) -> bytes:
 def index_entry(fields: bytes, sort: bytes) -> bytes:
     """Return the entry of a row in an index, given the sort keys of its fields and of its key."""
     return fields + sort + len(sort).to_bytes(2, "big")
+
+
+def sort_key_in(entry: bytes) -> bytes:
+    """Return the sort key of the row that an entry of an index belongs to."""
+    return entry[-2 - int.from_bytes(entry[-2:], "big") : -2]
