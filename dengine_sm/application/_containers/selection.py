@@ -68,9 +68,11 @@ class Selection(Rows, Generic[K, V]):
 
     _form = ITEMS
     _undecided: tuple[bytes, ...] = ()
-    """How the entries begin that are in a range only because None sorts first."""
+    """The prefixes of the undecided entries. An entry is undecided if it is in the range only
+    because None sorts first: SQL would compare its NULL with a bound, and get UNKNOWN.
+    """
     _order = Order()
-    """For a doubt about them."""
+    """Names the index in the warning about such an entry."""
     _waiting: list[Any] | None = None
     """The entries and the reader of the latest loop, until it begins."""
 
