@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import StrEnum, auto
@@ -34,9 +33,10 @@ from dengine_sm._base.clock import LogClock
 from dengine_sm._base.codec import decode, decode_prefix, encode
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import CommitLogError, CorruptionError, StateDivergenceError
+from dengine_sm.errors import CommitLogError, CorruptionError
 from dengine_sm.log._envelopes import with_envelopes
 from dengine_sm.log._local_metadata import unknown_format
+from dengine_sm.log._replica_comparison import CHECKSUM_BYTES, divergence_in, require_agreement
 from dengine_sm.log._version_entries import VersionEntry
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, SnapshotMark
 from dengine_sm.log.store import Record
@@ -50,7 +50,6 @@ _FORMAT, _VERSION = "format", "version"
 _AWAITS, _OFFERS = "awaits", "offers"
 _EXTRA = "extra"
 _HEADER = "header"
-_CHECKSUM_BYTES = 32
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
 _CLOCKS_DIFFER_MS = 100
@@ -152,7 +151,7 @@ def pack_state(node: str, index: int, checksum: bytes) -> bytes:
     A checksum with a format is told under a negative index. Release 0.2.0 has no such mark, and
     ignores it; it would take the checksum for a sign that its own state has diverged.
     """
-    return encode([node, ~index if len(checksum) > _CHECKSUM_BYTES else index, checksum])
+    return encode([node, ~index if len(checksum) > CHECKSUM_BYTES else index, checksum])
 
 
 def pack_roll_call(node: str, *, is_question: bool) -> bytes:
@@ -237,11 +236,6 @@ class Mark:
     """The new nodes that have reached that entry."""
     offered_by: list[str] = attrs.field(factory=list)
     """Those that would continue from their own state, in the log's order."""
-
-    def comparable(self, checksum: bytes) -> list[bytes]:
-        """Return the checksums of the same kind; others differ during an upgrade."""
-        kind = bool(checksum), checksum[_CHECKSUM_BYTES:]
-        return [one for one in self.told.values() if (bool(one), one[_CHECKSUM_BYTES:]) == kind]
 
 
 class RecordDecoder:
@@ -356,15 +350,7 @@ class RecordDecoder:
     @property
     def divergence(self) -> str:
         """How the nodes' snapshots differed when they were last compared; else empty."""
-        for index, mark in sorted(self.marks.items())[::-1]:
-            peers = {node: mark.comparable(one) for node, one in sorted(mark.told.items()) if one}
-            if differing := [node for node, checksums in peers.items() if len({*checksums}) > 1]:
-                told = ", ".join(f"{node} {mark.told[node].hex()[:12]}" for node in differing)
-                log_id = LogId(self._term, index)
-                return f"the replicas have diverged: their checksums at {log_id} are {told}"
-            if any(len(checksums) > 1 for checksums in peers.values()):
-                break
-        return ""
+        return divergence_in({LogId(self._term, at): one.told for at, one in self.marks.items()})
 
     def bytes_since(self, index: int) -> int:
         """Return about how many bytes were read after the mark at an index."""
@@ -419,29 +405,9 @@ class RecordDecoder:
             self._compare(mark, is_last=False)
 
     def _compare(self, mark: Mark, *, is_last: bool) -> None:
-        """Stop when more nodes hold another state than this node's; at last also when as many."""
-        if mark.checksum is None:
-            return
-        counts = Counter(mark.comparable(mark.checksum))
-        own = counts.pop(mark.checksum, 0)
-        others = max(counts.values(), default=0)
-        if others < own + (not is_last) or not others:
-            return
-        told = ", ".join(f"{node} {one.hex()[:12]}" for node, one in sorted(mark.told.items()))
-        log_id = LogId(self._term, mark.position.index)
-        advice = "No state has a majority, so"
-        if others > own:
-            advice = (
-                "If the others are right, move it aside, but do not delete it, and start again: "
-                "the node installs their snapshot. Otherwise"
-            )
-        raise StateDivergenceError(
-            f"the state of this node ({self._node}) at {log_id} has diverged from the others: its "
-            f"snapshot has checksum {mark.checksum.hex()[:12]}, observed {told}. Its data "
-            f"directory may be the only right copy. {advice} fix the cause, and begin a new log "
-            "from the right node's directory with 'dengine-sm cluster seed'",
-            log_id=log_id,
-        )
+        if mark.checksum is not None:
+            log_id = LogId(self._term, mark.position.index)
+            require_agreement(self._node, mark.checksum, mark.told, log_id, is_last=is_last)
 
 
 def _refuse_newer(record: Record) -> None:

@@ -21,10 +21,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dengine_sm._base.clock import LogClock
-from dengine_sm._base.format_names import (
-    is_built_in,
-    newest_built_in,
-)
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
@@ -60,6 +56,7 @@ from dengine_sm.log._records import (
     pack_state,
     pack_version,
 )
+from dengine_sm.log._replica_comparison import checksum_to_tell, comparable
 from dengine_sm.log._retry import PAUSE_S, InDoubtError, RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark, SupportsHurry
@@ -582,7 +579,7 @@ class SharedLog:
             and is_comparable
             and fetched.last_included.index == start.index == first_index - 1
         ):
-            decoder.marks[start.index].checksum = self._comparable(fetched)
+            decoder.marks[start.index].checksum = checksum_to_tell(fetched, None)
         return decoder
 
     async def read_barrier(self) -> int:
@@ -713,21 +710,13 @@ class SharedLog:
         """Note that equal states give identical snapshots in a custom format."""
         self._reproducible_format = format
 
-    def _comparable(self, metadata: SnapshotMetadata) -> bytes:
-        """Return what is equal for equal states (SNAP-3); nothing if the checksum is not."""
-        # Nodes of 0.4.0 tell and compare the bare checksums of today's built-in formats.
-        if (format := metadata.format) == newest_built_in(format):
-            return metadata.checksum
-        if format == self._reproducible_format or is_built_in(format):
-            return metadata.checksum + f"{format}.".encode()
-        return b""
-
     async def publish_snapshot(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Tell all nodes the checksum; the first one to do so uploads its snapshot.
 
         If other nodes take a snapshot at this mark, one of them must hold the same.
         """
-        index, checksum = metadata.last_included.index, self._comparable(metadata)
+        index = metadata.last_included.index
+        checksum = checksum_to_tell(metadata, self._reproducible_format)
         # An uploader of 0.4.0 repeats no header, but it waits for this node's checksum.
         if self._decoder and (reached := self._decoder.marks.get(index)):
             await self._repeat_header(reached.position, metadata.format)
@@ -747,7 +736,7 @@ class SharedLog:
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):
                     await self._until(lambda: len(mark.told) > 1)
-        if len(others := mark.comparable(checksum)) == 1 or others.count(checksum) > 1:
+        if len(others := comparable(checksum, mark.told)) == 1 or others.count(checksum) > 1:
             await self._repeat_header(position := mark.position, metadata.format)
             uploaded = await self._manifest.upload(metadata, directory, position)
             if self.retention.set_ns:  # a node that begins at this snapshot reads no earlier record

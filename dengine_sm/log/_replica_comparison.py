@@ -1,0 +1,67 @@
+"""Detects replicas that have diverged, by comparing the checksums of their snapshots.
+
+At a mark, every node takes a snapshot and appends its checksum to the log, so all nodes see the
+same checksums. A node in the minority stops at once. In a tie, all stop at the next mark.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+
+from dengine_sm._base.format_names import is_built_in, newest_built_in
+from dengine_sm.contract import LogId, SnapshotMetadata
+from dengine_sm.errors import StateDivergenceError
+
+CHECKSUM_BYTES = 32
+
+
+def checksum_to_tell(metadata: SnapshotMetadata, reproducible_format: str | None) -> bytes:
+    """Return what is equal for equal states (SNAP-3); nothing if the checksum is not."""
+    # Nodes of 0.4.0 tell and compare the bare checksums of today's built-in formats.
+    if (format := metadata.format) == newest_built_in(format):
+        return metadata.checksum
+    if format == reproducible_format or is_built_in(format):
+        return metadata.checksum + f"{format}.".encode()
+    return b""
+
+
+def comparable(checksum: bytes, told: Mapping[str, bytes]) -> list[bytes]:
+    """Return the nodes' checksums that are of the same kind; others differ during an upgrade."""
+    kind = bool(checksum), checksum[CHECKSUM_BYTES:]
+    return [one for one in told.values() if (bool(one), one[CHECKSUM_BYTES:]) == kind]
+
+
+def divergence_in(checksums: Mapping[LogId, Mapping[str, bytes]]) -> str:
+    """Return how the nodes' snapshots differed when they were last compared; else nothing."""
+    for log_id, told in sorted(checksums.items(), reverse=True):
+        peers = {node: comparable(one, told) for node, one in sorted(told.items()) if one}
+        if differing := [node for node, theirs in peers.items() if len({*theirs}) > 1]:
+            listed = ", ".join(f"{node} {told[node].hex()[:12]}" for node in differing)
+            return f"the replicas have diverged: their checksums at {log_id} are {listed}"
+        if any(len(theirs) > 1 for theirs in peers.values()):
+            break
+    return ""
+
+
+def require_agreement(
+    node: str, checksum: bytes, told: Mapping[str, bytes], log_id: LogId, *, is_last: bool
+) -> None:
+    """Stop when more nodes hold another state than this node's; at last also when as many."""
+    counts = Counter(comparable(checksum, told))
+    own = counts.pop(checksum, 0)
+    others = max(counts.values(), default=0)
+    if others < own + (not is_last) or not others:
+        return
+    listed = ", ".join(f"{name} {one.hex()[:12]}" for name, one in sorted(told.items()))
+    advice = "No state has a majority, so"
+    if others > own:
+        advice = (
+            "If the others are right, move it aside, but do not delete it, and start again: "
+            "the node installs their snapshot. Otherwise"
+        )
+    raise StateDivergenceError(
+        f"the state of this node ({node}) at {log_id} has diverged from the others: its "
+        f"snapshot has checksum {checksum.hex()[:12]}, observed {listed}. Its data "
+        f"directory may be the only right copy. {advice} fix the cause, and begin a new log "
+        "from the right node's directory with 'dengine-sm cluster seed'",
+        log_id=log_id,
+    )
