@@ -66,18 +66,6 @@ class SupportsOldest(Protocol):
         """The position of the oldest published snapshot."""
 
 
-class SupportsPosition(Protocol):
-    """A shared log that tells how far its node has read."""
-
-    @property
-    def position(self) -> Position:
-        """That of the last record."""
-
-    @property
-    def read_bytes(self) -> int:
-        """About how many bytes the records take, since the node began to follow the log."""
-
-
 class SupportsLogStore(Protocol):
     """A `SharedLog`, whose store can be read without a node."""
 

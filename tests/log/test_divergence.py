@@ -18,8 +18,8 @@ async def compare(nodes, logs):
     await until_async(lambda: not any(one._core.snapshotter._writing.locked() for one in nodes))
     index = (await nodes[0].propose(b"a")).index
     await logs[0].request_snapshot()
-    await until_async(lambda: all(index in log._decoder.marks for log in logs))
-    marks = [log._decoder.marks[index] for log in logs]
+    await until_async(lambda: all(index in log._follower.decoder.marks for log in logs))
+    marks = [log._follower.decoder.marks[index] for log in logs]
 
     def have_all_told():
         return all(len(mark.told) == len(logs) for mark in marks)

@@ -144,7 +144,7 @@ async def test_the_header_follows_a_custom_machine_that_was_renamed(site):
         await node.take_snapshot()
 
     async with site.node(Tally) as node:
-        assert core_of(node).log._header.name == "tally"
+        assert core_of(node).log._keeper.header.name == "tally"
 
 
 async def test_classes_without_a_format_only_get_a_warning(site, caplog):

@@ -58,7 +58,8 @@ async def test_a_snapshot_is_published_when_an_application_joins_after_the_mark(
     async with application("a") as node, asyncio.timeout(60):
         async with application("b"):
             pass
-        taking, marks = asyncio.create_task(node.take_snapshot()), node._core.log._decoder.marks
+        taking = asyncio.create_task(node.take_snapshot())
+        marks = node._core.log._follower.decoder.marks
         await until_async(lambda: any(mark.told for mark in marks.values()))
 
         async with application("b"):
@@ -73,7 +74,8 @@ async def test_a_snapshot_is_published_when_the_other_node_restarts_past_the_mar
     async with node_of(tmp_path, "a", Lingering) as node, asyncio.timeout(60):
         await other.open(LogClock(SystemClock()), is_new=True)
         await node.propose(PUT)
-        taking, marks = asyncio.create_task(node.take_snapshot()), node._core.log._decoder.marks
+        taking = asyncio.create_task(node.take_snapshot())
+        marks = node._core.log._follower.decoder.marks
         await until_async(lambda: any(mark.told for mark in marks.values()))
         for _ in range(2):
             await node.propose(PUT)
@@ -99,9 +101,10 @@ async def test_a_read_that_hangs_is_cancelled(tmp_path, monkeypatch):
             return await super().read(after)
 
     with monkeypatch.context() as patch:
-        patch.setattr("dengine_sm.log.shared._ANSWER_S", 0.5)
+        patch.setattr("dengine_sm.log._store_client.ANSWER_S", 0.5)
         node = node_of(tmp_path, "a", Hanging, timeout_s=2)
-    node._core.log._timeout_s = FOR_EVER_S  # only reads keep the short limit, and they are repeated
+    # Only reads keep the short limit, and they are repeated.
+    node._core.log._client.timeout_s = FOR_EVER_S
 
     async with node, asyncio.timeout(60):
         hangs.append(True)

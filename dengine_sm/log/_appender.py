@@ -1,0 +1,82 @@
+"""Appends the records of one node to a shared log, one at a time."""
+
+import asyncio
+import secrets
+import time
+from collections import deque
+from functools import partial
+from itertools import count
+
+from dengine_sm.errors import (
+    CommitLogError,
+    DataLossError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+)
+from dengine_sm.log._records import pack_commands
+from dengine_sm.log._retry import InDoubtError
+from dengine_sm.log._store_client import StoreClient
+from dengine_sm.log.contract import Batch
+from dengine_sm.log.store import Place
+
+
+class Appender:
+    """Stores records, and keeps each batch until the follower reads it back."""
+
+    def __init__(self, client: StoreClient) -> None:
+        self._client = client
+        self.sent: dict[int, Batch] = {}
+        """Batches that were sent and not read back, by key."""
+        self._stored: deque[tuple[float, int]] = deque()
+        """When their appends returned."""
+        self._keys = count(secrets.randbits(62) + 1)
+
+    def begin(self) -> None:
+        """Start anew, possibly on another event loop."""
+        self._appending = asyncio.Lock()
+        self.sent.clear()
+
+    async def append(self, batch: Batch) -> None:
+        """Store commands as one record, or fail the batch."""
+        key, clock = next(self._keys), self._client.clock
+        try:
+            async with self._appending:
+                self.sent[key] = batch
+                data = pack_commands(key, clock.stamp(), batch.commands, batch.envelopes)
+                await self._store(key, "log", data)
+        except DEngineError as exc:
+            if self.sent.pop(key, None) is batch:  # else it was read back
+                batch.fail(outcome_of(exc))
+            return
+        if key in self.sent:
+            self._stored.append((time.monotonic(), key))
+
+    async def store(self, kind: str, data: bytes, read: Place | None = None) -> int:
+        """Append a record without commands, and return its position."""
+        async with self._appending:
+            return await self._store(next(self._keys), kind, data, read)
+
+    async def _store(self, key: int, kind: str, data: bytes, read: Place | None = None) -> int:
+        client = self._client
+        after = max(client.metadata.place, read) if read else client.metadata.place
+        append = partial(client.store.append, key, kind, data, after)
+        if (position := await client.call("append to the log", append)) <= after.position:
+            cause = f"a new record is number {position}, it has read {after.position}"
+            raise client.lost(cause)
+        return position
+
+    def fail_undelivered(self, now_s: float) -> None:
+        """Give up the batches that were stored, and have not come back within the timeout."""
+        while self._stored and self._stored[0][0] + self._client.timeout_s < now_s:
+            if batch := self.sent.pop(self._stored.popleft()[1], None):
+                text = "the command is committed and will be applied, but no server delivers it"
+                batch.fail(ProposalOutcomeUnknown(text))
+
+
+def outcome_of(error: DEngineError) -> DEngineError:
+    """Return what the callers of a batch get when it was not stored for certain."""
+    if isinstance(error, InDoubtError | DataLossError):
+        return ProposalOutcomeUnknown(f"{error}; the command may be committed")
+    kind = NotRunningError if isinstance(error, NotRunningError) else CommitLogError
+    return kind(f"{error}; nothing was committed")

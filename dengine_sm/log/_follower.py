@@ -1,0 +1,157 @@
+"""Follows a shared log: reads its records in order, and lets callers wait for a position."""
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncGenerator, Callable, Sequence
+
+from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, NotRunningError
+from dengine_sm.log._appender import Appender
+from dengine_sm.log._records import Position, RecordDecoder
+from dengine_sm.log._replica_comparison import checksum_to_tell
+from dengine_sm.log._retry import PAUSE_S
+from dengine_sm.log._snapshot_manifest import Published
+from dengine_sm.log._store_client import StoreClient
+from dengine_sm.log.contract import Committed, PurgedError, SnapshotMark
+from dengine_sm.log.store import Place, Record, StoreUnavailableError
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+class Follower:
+    """Reads the log from its beginning, or from a published snapshot on."""
+
+    def __init__(self, client: StoreClient, appender: Appender) -> None:
+        self._client, self._appender = client, appender
+        self.decoder = RecordDecoder(Position(), 0, 0, "", LogClock(SystemClock()), {})
+        """Knows what was read; this first one reads nothing, and answers until the log is open."""
+        self.published: list[Published] = []
+        """The snapshots at which reading can begin, the newest first."""
+        self.fetched: SnapshotMetadata | None = None
+        self.reproducible_format: str | None = None
+        """The custom format in which this node's equal states give identical snapshots."""
+        self._is_applying = False
+        """Whether the follower waits for its node, and so reads nothing."""
+        self._logged_divergence = ""
+
+    async def follow(self, first_index: int) -> AsyncGenerator[Committed | SnapshotMark]:
+        """Yield committed entries from an index on, and marks, until the log is closed."""
+        if not (client := self._client).is_open:
+            return
+        start = next((one for one in self.starts() if one.index < first_index), None)
+        if start is None:
+            oldest = self.starts()[-1].index + 1
+            raise PurgedError(f"the log begins at index {oldest}, not {first_index}")
+        decoder, place = self.decode_from(start, first_index), Place(start.sequence)
+        client.metadata.advance(place)
+        while client.is_open:
+            try:
+                records = await self._read(place)
+            except PurgedError as exc:
+                self.published = await client.manifest.published()
+                if start == self.starts()[0]:
+                    raise DataLossError(f"{exc}, and no published snapshot has them") from exc
+                raise
+            if records and client.is_open:
+                place = Place(*records[-1][:2])
+                client.metadata.advance(place)
+                items = decoder.read(records)
+                if any(record.kind == "state" for record in records):
+                    self._log_divergence()
+                client.progress.set()
+                self._is_applying = True
+                try:
+                    for item in items:
+                        yield item
+                finally:
+                    self._is_applying = False
+                    client.progress.set()
+
+    def _log_divergence(self) -> None:
+        """Raise the alarm on a node that goes on: in a tie, and in a majority that may be wrong."""
+        if (divergence := self.decoder.divergence) not in ("", self._logged_divergence):
+            self._logged_divergence = divergence
+            logger.error(
+                "%s. Keep every data directory, since any may be the only right copy. A node in "
+                "the minority stops now; in a tie, the nodes stop at the next snapshot",
+                divergence,
+            )
+
+    async def _read(self, after: Place) -> Sequence[Record]:
+        """Return the next records, if there are some soon."""
+        client = self._client
+        began_s, furthest = time.monotonic(), client.metadata.place
+        try:
+            records = () if client.loss else await client.read(after)
+        except DEngineError as exc:
+            if not client.is_open:
+                return ()
+            if isinstance(exc, DataLossError):
+                raise client.lost(exc) from exc
+            if not isinstance(exc, StoreUnavailableError):
+                raise
+            client.outage.failed("read", began_s, f"{client.store.name}: {exc}")
+            await asyncio.sleep(PAUSE_S)
+            return ()
+        client.outage.succeeded("read")
+        for expected, (position, tag, *_) in enumerate(records, after.position + 1):
+            if position != expected:
+                text = f"returned record {position} in place of {expected}, against STORE-1"
+                raise CommitLogError(f"{client.store.name} has {text}")
+            if position == furthest.position and furthest.tag not in (0, tag):
+                client.lost(f"record {position} is another one")
+        if client.loss:
+            raise client.loss
+        return records
+
+    def starts(self) -> list[Position]:
+        """Return from where entries can be counted, the newest first."""
+        return [one.position for one in self.published] or [Position()]
+
+    def decode_from(self, start: Position, first_index: int) -> RecordDecoder:
+        """Begin to count entries at a position."""
+        client, fetched = self._client, self.fetched
+        client.clock.observe(start.time_ms, start.elapsed_ms)
+        term, node = client.identity.created_s, client.metadata.node
+        self.decoder = decoder = RecordDecoder(
+            start, first_index, term, node, client.clock, self._appender.sent
+        )
+        # A custom snapshot may be of a node that does not declare it reproducible.
+        is_at_start = fetched and fetched.last_included.index == start.index == first_index - 1
+        if fetched and is_at_start and fetched.format != self.reproducible_format:
+            decoder.marks[start.index].checksum = checksum_to_tell(fetched, None)
+        return decoder
+
+    async def read_barrier(self) -> int:
+        """Ask where the log ends, and return the index that is reached when that is read."""
+        furthest = self._client.metadata.place
+        if (tail := await self._client.tail(furthest)) < furthest.position:
+            cause = f"it ends at record {tail}, the node has read {furthest.position}"
+            raise self._client.lost(cause)
+        await self.until(lambda: self.decoder.position.sequence >= tail, outlasts_apply=True)
+        return self.decoder.position.index
+
+    async def tell(self, state: bytes, *, outlasts_apply: bool = True) -> None:
+        """Append a `state` record, and return when this node has read it."""
+        told_at = await self._appender.store("state", state)
+        await self.until(
+            lambda: self.decoder.position.sequence >= told_at, outlasts_apply=outlasts_apply
+        )
+
+    async def until(self, is_reached: Callable[[], bool], *, outlasts_apply: bool = False) -> None:
+        """Wait as long as records are read: the node may have much to catch up."""
+        client = self._client
+        while not is_reached():
+            if client.loss or not client.is_open:
+                raise client.loss or NotRunningError(f"{client.store.name} was closed")
+            client.progress.clear()
+            try:
+                async with asyncio.timeout(client.timeout_s):
+                    await client.progress.wait()
+            except TimeoutError:
+                if outlasts_apply and self._is_applying:
+                    continue
+                cause = f" ({client.outage.reason})" if client.outage.reason else ""
+                raise CommitLogError(f"no server delivers the log{cause}") from None

@@ -1,0 +1,97 @@
+"""Writes the header of a shared log, and checks it when a node opens the log.
+
+`_header.py` has the rules, which tools without a node apply too.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.errors import CommitLogError
+from dengine_sm.log import _header
+from dengine_sm.log._appender import Appender
+from dengine_sm.log._follower import Follower
+from dengine_sm.log._records import Header, Origin, Position, header_in, pack_header
+from dengine_sm.log._store_client import StoreClient
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import Place, Record
+
+
+class HeaderKeeper:
+    """Begins a log, as a node or as a seed, and repeats its header after each snapshot."""
+
+    def __init__(self, client: StoreClient, appender: Appender, follower: Follower) -> None:
+        self._client, self._appender, self._follower = client, appender, follower
+        self.header: Header | None = None
+
+    async def enter(self, applicant: _header.Applicant) -> None:
+        """Read the published snapshots and check the header; append one if there is none."""
+        client, store = self._client, self._client.store
+        while True:
+            self._follower.published = published = await client.manifest.published()
+            start = published[0].position.sequence if published else None
+            format = published[0].metadata.format if published else ""
+            if applicant.is_too_old_for(format):
+                return  # the node refuses that snapshot, and leaves the log unchanged
+            tail = await client.tail(Place())
+            try:
+                found = await _header.find_header(self._read, start, tail)
+                if not published and await client.manifest.published():
+                    continue  # a seed has just finished
+                if found.header or not (applicant.may_create or client.metadata.identity):
+                    _header.refuse_empty(found, store)
+                header = found.header or _header.header_for(found, applicant, store, format)
+                _header.check_name(header, applicant, store, format)
+                if found.header:
+                    _header.check_place(header, store, is_strict=applicant.is_strict)
+                    self.header = header
+                    return
+                # The next round sees whether another node, or a seed, has come first.
+                await self._appender.store("state", pack_header(header), found.end)
+            except PurgedError:
+                if published == await client.manifest.published():
+                    return  # `follow` reports the loss
+
+    async def _read(self, after: Place) -> Sequence[Record]:
+        read = partial(self._client.read, after)
+        return await self._client.retry.call("read the log", read, may_be_long=True)
+
+    async def repeat(self, position: Position, format: str) -> None:
+        """Make sure that a node which begins at a snapshot finds the header after it."""
+        if self.header and self._follower.decoder.header_at <= position.sequence:
+            name = _header.name_in(format) or self.header.name
+            await self._follower.tell(pack_header(self.header._replace(name=name)))
+
+    async def seed(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        """Give a new log its header and its first snapshot."""
+        store, manifest = self._client.store, self._client.manifest
+        start = Position(0, metadata.last_included.index)
+        name = _header.name_in(metadata.format) or _header.UNNAMED
+        header = Header(name, _header.place_of(store), Origin.SEED)
+        if not self._follower.published and await self._is_unused(header):
+            # A node appends its header and then reads the manifest, so one of the two notices.
+            await manifest.set_filling(True)
+            uploaded = await manifest.upload(metadata, directory, start)
+            if await self._is_unused(header):
+                await self._appender.store("state", pack_header(header))
+                if await manifest.commit(uploaded, only_as_first=True):
+                    return
+        await manifest.set_filling(False)
+        raise CommitLogError(
+            f"{store.name} is in use; expected a new one. Name another in [log.options]"
+        )
+
+    async def _is_unused(self, own: Header) -> bool:
+        """Tell whether the store has only barriers, and the header of an interrupted seed."""
+        store, call = self._client.store, self._client.call
+        tail, place = await call("find its end", partial(store.tail, Place())), Place()
+        with suppress(PurgedError):
+            while place.position < tail:
+                for record in await call("read the log", partial(store.read, place)):
+                    if record.kind != "barrier" and header_in(record) != own:
+                        return False
+                    place = Place(*record[:2])
+            return True
+        return False

@@ -1,0 +1,99 @@
+"""Keeps a node among the live members of a shared log: its heartbeat, and the roll call."""
+
+import asyncio
+import time
+
+from dengine_sm._base.retries import sleep
+from dengine_sm._base.threads import in_thread
+from dengine_sm._base.ticks import until_tick
+from dengine_sm.errors import CommitLogError
+from dengine_sm.log._appender import Appender
+from dengine_sm.log._follower import Follower
+from dengine_sm.log._header_keeper import HeaderKeeper
+from dengine_sm.log._records import pack_header, pack_roll_call, pack_skipped
+from dengine_sm.log._retry import PAUSE_S
+from dengine_sm.log._store_client import ANSWER_S, StoreClient
+from dengine_sm.log.store import Member
+
+_BEAT_S = 1.0
+_ROLL_CALL_S = 4.0
+"""Longer than a node that is gone still counts as a member."""
+
+
+class Membership:
+    """Announces this node every second, and answers what other nodes wait for."""
+
+    def __init__(
+        self, client: StoreClient, appender: Appender, follower: Follower, keeper: HeaderKeeper
+    ) -> None:
+        self._client, self._appender = client, appender
+        self._follower, self._keeper = follower, keeper
+        self._address, self._announce_now = "", asyncio.Event()
+
+    async def join(self) -> asyncio.Task[None]:
+        """Announce this node, and return the task that goes on doing so."""
+        self._announce_now = asyncio.Event()  # the event loop may be a new one
+        await self._client.call("announce this node", self._announce)
+        return asyncio.create_task(self._beat())
+
+    def set_address(self, address: str) -> None:
+        """Announce soon where clients reach this node."""
+        self._address = address
+        if self._client.is_open:
+            self._announce_now.set()
+
+    async def _beat(self) -> None:
+        """Announce this node, sync its place, and give up batches that do not come back."""
+        client, store = self._client, self._appender.store
+        node = client.metadata.node
+        while client.is_open:  # a store may swallow the cancellation of this task
+            await sleep(until_tick(_BEAT_S), self._announce_now)
+            self._announce_now.clear()
+            began_s = time.monotonic()
+            try:
+                async with asyncio.timeout(ANSWER_S):
+                    await self._announce()
+                    if self._is_asked(node):
+                        await store("state", pack_roll_call(node, is_question=False))
+                    if skipped := self._awaited_in_vain(node):
+                        if self._keeper.header:  # the uploader may be of 0.4.0
+                            await store("state", pack_header(self._keeper.header))
+                        await store("state", pack_skipped(node, skipped))
+                client.outage.succeeded("announce")
+            except Exception as exc:  # also a bug of the store, which must not end this loop
+                cause = f"{client.store.name}: {str(exc) or 'no answer'}"
+                client.outage.failed("announce", began_s, cause)
+            if not client.metadata.is_synced:
+                await in_thread(client.metadata.sync)
+            self._appender.fail_undelivered(began_s)
+
+    async def _announce(self) -> None:
+        client, position = self._client, self._follower.decoder.position.sequence
+        node, elapsed_ms = client.metadata.node, client.clock.elapsed_ms()
+        await client.store.announce(Member(node, self._address, position, elapsed_ms))
+
+    def _is_asked(self, node: str) -> bool:
+        return bool(answered := self._follower.decoder.roll_call) and node not in answered
+
+    def _awaited_in_vain(self, node: str) -> list[int]:
+        """Return the marks that this node has skipped, where another may wait for its checksum."""
+        return [
+            index
+            for index, mark in self._follower.decoder.marks.items()
+            if mark.is_skipped and len(mark.told) == 1
+            if node not in (*mark.told, *mark.skipped_by)
+        ]
+
+    async def call_roll(self) -> None:
+        """Raise `CommitLogError` unless all live nodes answer that they read envelopes."""
+        client, follower = self._client, self._follower
+        question = pack_roll_call(client.metadata.node, is_question=True)
+        await follower.tell(question, outlasts_apply=False)
+        deadline_s = time.monotonic() + _ROLL_CALL_S
+        while silent := {one.name for one in await client.members()} - follower.decoder.roll_call:
+            if time.monotonic() > deadline_s:
+                raise CommitLogError(
+                    f"no session was opened: the node {min(silent)!r} runs a release before 0.4.0, "
+                    "which would stop at a session's entry, or does not respond; upgrade or stop it"
+                )
+            await asyncio.sleep(PAUSE_S)

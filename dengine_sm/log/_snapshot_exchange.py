@@ -1,0 +1,99 @@
+"""Decides which node of a shared log publishes a snapshot, and fetches it for the others."""
+
+import asyncio
+import math
+from contextlib import suppress
+from pathlib import Path
+
+from dengine_sm.contract import LogId, SnapshotMetadata
+from dengine_sm.errors import DataLossError
+from dengine_sm.log._appender import Appender
+from dengine_sm.log._follower import Follower
+from dengine_sm.log._header_keeper import HeaderKeeper
+from dengine_sm.log._records import pack_handover, pack_retention, pack_state
+from dengine_sm.log._replica_comparison import checksum_to_tell, comparable
+from dengine_sm.log._retry import PAUSE_S
+from dengine_sm.log._store_client import StoreClient
+from dengine_sm.log.contract import PurgedError
+
+
+class SnapshotExchange:
+    """Publishes and fetches snapshots, also from one version of a machine to the next."""
+
+    def __init__(
+        self, client: StoreClient, appender: Appender, follower: Follower, keeper: HeaderKeeper
+    ) -> None:
+        self._client, self._appender = client, appender
+        self._follower, self._keeper = follower, keeper
+
+    async def publish(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        """Tell the checksum; upload the snapshot if this node was first, and another agrees."""
+        client, follower = self._client, self._follower
+        own, index = client.metadata.node, metadata.last_included.index
+        checksum = checksum_to_tell(metadata, follower.reproducible_format)
+        # An uploader of 0.4.0 repeats no header, but it waits for this node's checksum.
+        if reached := follower.decoder.marks.get(index):
+            await self._keeper.repeat(reached.position, metadata.format)
+        await follower.tell(pack_state(own, index, checksum), outlasts_apply=False)
+        mark = follower.decoder.marks.get(index)
+        # Before a version entry each node uploads: all are about to stop, and some get killed.
+        if mark is None or not (mark.uploader == own or mark.precedes_version):
+            return
+        for _ in range(math.ceil(client.timeout_s)):  # a node that is gone counts for seconds
+            if len(mark.told) > 1 or index not in follower.decoder.marks:
+                break  # nothing more is noted of a mark that newer ones have displaced
+            live = {one.name for one in await client.members()}
+            if live <= {own, *mark.skipped_by, *self._awaiting_handover()}:
+                break
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await follower.until(lambda: len(mark.told) > 1)
+        if len(others := comparable(checksum, mark.told)) == 1 or others.count(checksum) > 1:
+            await self._keeper.repeat(position := mark.position, metadata.format)
+            uploaded = await client.manifest.upload(metadata, directory, position)
+            # A node that begins at this snapshot reads no earlier record.
+            if (retention := follower.decoder.retention).set_ns:
+                await self._appender.store("state", pack_retention(own, retention))
+            await client.manifest.commit(uploaded)
+
+    async def fetch(self, newer_than: LogId, directory: Path) -> SnapshotMetadata | None:
+        """Download the newest published snapshot."""
+        manifest = self._client.manifest
+        while True:
+            self._follower.published = published = await manifest.published()
+            if not published or (newest := published[0]).metadata.last_included <= newer_than:
+                return None
+            try:
+                await manifest.fetch(newest, directory)
+            except PurgedError as exc:
+                if newest in await manifest.published():
+                    raise DataLossError(f"the published snapshot is incomplete: {exc}") from exc
+                continue  # it was replaced meanwhile
+            self._follower.fetched = newest.metadata
+            return newest.metadata
+
+    async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
+        """Return when a published snapshot reaches a version entry, or this node has to take it.
+
+        Of the new nodes, only the first live one that has offered its state continues. One that has
+        replayed old commands offers its state only when no live node has a better one.
+        """
+        client, own = self._client, self._client.metadata.node
+        while mark := self._follower.decoder.marks.get(index):
+            # The members come first: an old node publishes before it leaves.
+            others = {one.name for one in await client.members()} - {own}
+            published = await client.manifest.published()
+            if published and published[0].metadata.last_included.index >= index:
+                return
+            if next((one for one in mark.offered_by if one in (own, *others)), None) == own:
+                return
+            is_offer = not has_replayed or others <= mark.awaited_by
+            if own in (mark.offered_by if is_offer else mark.awaited_by):
+                await asyncio.sleep(PAUSE_S)
+            else:
+                await self._follower.tell(pack_handover(own, index, is_offer=is_offer))
+
+    def _awaiting_handover(self) -> set[str]:
+        """Return the nodes that take no snapshot until one is published."""
+        marks, published = self._follower.decoder.marks, self._follower.starts()[0].index
+        return {name for at, mark in marks.items() if at > published for name in mark.awaited_by}

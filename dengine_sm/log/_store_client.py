@@ -1,0 +1,96 @@
+"""Calls a `LogStore` for one node: retries, makes room, and notices that records were lost."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from dengine_sm._base.clock import LogClock
+from dengine_sm._base.threads import in_thread
+from dengine_sm.errors import DataLossError
+from dengine_sm.log._health import Outage
+from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._retry import RetryPolicy
+from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
+from dengine_sm.log.store import (
+    Identity,
+    LogStore,
+    Member,
+    Place,
+    Record,
+    StoreFullError,
+    StoreUnavailableError,
+)
+
+T = TypeVar("T")
+
+ANSWER_S = 2.0
+"""For announcing and describing, which are not repeated."""
+
+
+class StoreClient:
+    """The store, and the state that all parts of a `SharedLog` use; `begin` completes it."""
+
+    def __init__(self, directory: Path, timeout_s: float, loss_error: type[DataLossError]) -> None:
+        self._directory, self.timeout_s, self._loss_error = directory, timeout_s, loss_error
+        self._read_limit_s = max(timeout_s, 2 * ANSWER_S)  # an idle read may wait for a second
+        self.is_open, self.identity, self.outage = False, Identity("", 0), Outage()
+
+    async def begin(
+        self, store: LogStore, clock: LogClock, count_retained: Callable[[Sequence[int]], int]
+    ) -> None:
+        """Start anew, before the store is opened."""
+        self.store, self.clock, self.retry = store, clock, RetryPolicy(self.timeout_s)
+        self.manifest = SnapshotManifest(store, self.retry, count_retained)
+        self.progress = asyncio.Event()
+        """Set when records were read or applied, at a loss, and at the close."""
+        self.loss: DataLossError | None = None
+        self.metadata = await in_thread(LocalMetadata, self._directory)
+        self.is_open = True
+
+    async def call(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
+        """Call the store; make room if it is full, and stop the node if it has lost records."""
+        try:
+            try:
+                return await self.retry.call(what, call)
+            except StoreFullError:
+                if not (published := await self.manifest.published()):
+                    raise
+                await self.trim(published[0])  # else the one before is kept, too
+                return await self.retry.call(what, call)
+        except DataLossError as exc:
+            raise self.lost(exc) from exc
+
+    def lost(self, cause: object) -> DataLossError:
+        """Note that the store has lost records, and return the error that stops the node."""
+        self.loss = self.loss or self._loss_error(
+            f"{self.store.name} lacks records that this node has read ({cause}): its servers have "
+            "lost what was acknowledged, as after a failover to a replica that lagged. Keep a copy "
+            f"of this node's data directory, {self._directory.parent}; with an empty one, it "
+            "accepts the log as it is now"
+        )
+        self.progress.set()
+        return self.loss
+
+    async def read(self, after: Place) -> Sequence[Record]:
+        """Cancel a read that hangs. The limit doubles, so that a slow link still gets through."""
+        try:
+            async with asyncio.timeout(self._read_limit_s):
+                return await self.store.read(after)
+        except TimeoutError as exc:
+            self._read_limit_s *= 2
+            raise StoreUnavailableError("a read got no answer") from exc
+
+    async def tail(self, after: Place) -> int:
+        """Return the position of the newest record."""
+        return await self.call("find the end of the log", partial(self.store.tail, after))
+
+    async def members(self) -> Sequence[Member]:
+        """Return the live nodes, this one too."""
+        return await self.call("find the other nodes", self.store.members)
+
+    async def trim(self, published: Published) -> None:
+        """Delete the records that a snapshot covers."""
+        trim = partial(self.store.trim, published.position.sequence)
+        await self.retry.call("purge the log", trim)
