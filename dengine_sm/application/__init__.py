@@ -16,7 +16,8 @@ from __future__ import annotations
 from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.lazy import import_on_use
 from dengine_sm.application._containers.selection import Index, Page, Selection
-from dengine_sm.application._containers.table import IndexNotReady, Table, UniqueViolation, table
+from dengine_sm.application._containers.table import IndexNotReady, Table, table
+from dengine_sm.application._containers.unique_check import UniqueViolation
 from dengine_sm.application._machine import Machine, Part, Timer
 from dengine_sm.application._model.operations import (
     Command,

@@ -19,7 +19,7 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_DEATHS
 from dengine_sm.application._deploy import peers
 from dengine_sm.application._internal import Limits, periodic, plan_of
-from dengine_sm.application._model import schema_agreement, tasks
+from dengine_sm.application._model import schema_agreement, task_retry_delay, tasks
 from dengine_sm.application._model.operations import result_of
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._tasks import scheduler, workers
@@ -316,7 +316,7 @@ def quick_tasks(monkeypatch):
 
 @pytest.mark.usefixtures("quick_tasks")
 async def test_a_task_that_kills_its_node_is_quarantined_without_a_disk(cluster, monkeypatch):
-    monkeypatch.setattr(tasks, "_FIRST_QUARANTINE_MS", hour_ms := 3_600_000)
+    monkeypatch.setattr(task_retry_delay, "_FIRST_QUARANTINE_MS", hour_ms := 3_600_000)
     code = with_task("risky", "number in HARMLESS or GO_ON.wait()")
     code.HARMLESS = {3}
     node = await cluster.start(code.Site)

@@ -244,10 +244,10 @@ RETRIED = """
 import os, signal, sys, threading
 from dengine_sm import Machine, after_commit, command, connect, query, task
 from dengine_sm.application import pending_tasks
-from dengine_sm.application._model import tasks
+from dengine_sm.application._model import task_retry_delay
 
 starts = int(sys.argv[1])
-tasks._FIRST_QUARANTINE_MS = 1
+task_retry_delay._FIRST_QUARANTINE_MS = 1
 
 @task
 def long() -> None:

@@ -292,7 +292,7 @@ def test_the_log_remembers_the_retention_for_hosts_without_one(on):
             script.execute(Counter.add)
             script._opener.dispatcher().run(core(script).snapshotter.take(), None)
     with on("f") as last:
-        assert len(core(last).log._published) >= 4
+        assert len(core(last).log._follower.published) >= 4
     with on("g", history=HistorySection("1h"), host=True) as shorter:
         until(lambda: core(shorter).log.retention.max_age_s == 3600)
 

@@ -41,7 +41,7 @@ from dengine_sm._history.archive import unpack_backup
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.files import storage_errors
-from dengine_sm.log import shared
+from dengine_sm.log import _membership
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.shared import SharedLog
@@ -250,13 +250,13 @@ async def test_a_log_of_plain_bytes_is_refused_by_name(tmp_path):
 
 @pytest.mark.slow
 async def test_no_session_opens_beside_a_node_that_does_not_answer(tmp_path, monkeypatch):
-    monkeypatch.setattr(shared, "_ROLL_CALL_S", 0.1)
+    monkeypatch.setattr(_membership, "_ROLL_CALL_S", 0.1)
     store = tmp_path / "log.db"
     async with (
         node_at(tmp_path / "a", store=store) as new,
         node_at(tmp_path / "b", store=store) as old,
     ):
-        core_of(old).log._is_asked = lambda: False
+        core_of(old).log._membership._is_asked = lambda node: False
         with pytest.raises(CommitLogError, match=r"/b-.* runs a release before 0\.4\.0"):
             await started(new, b"a")
         assert new.last_applied.index == 0

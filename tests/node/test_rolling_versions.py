@@ -63,7 +63,7 @@ async def test_the_new_node_waits_for_an_old_one_that_is_writing_a_snapshot(star
 
     async with core_of(old).manager.snapshotting:
         starting = asyncio.create_task(start("new", wallet(2)))
-        await until_async(core_of(old).log._awaiting_handover)
+        await until_async(core_of(old).log._snapshots._awaiting_handover)
 
     assert await total(await starting) == 5000
 
@@ -75,7 +75,7 @@ async def test_one_old_node_is_enough_for_the_handover(start, monkeypatch):
 
     async with core_of(healthy).manager.snapshotting:  # so that the other tells its checksum first
         starting = asyncio.create_task(start("new", wallet(2)))
-        marks = core_of(healthy).log._decoder.marks
+        marks = core_of(healthy).log._follower.decoder.marks
         await until_async(lambda: 1 in marks and marks[1].uploader)
         await crash(doomed)
 

@@ -9,7 +9,7 @@ from dengine_sm._base.sorting import sorted_parts
 from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.spans import END
-from dengine_sm.application._containers.table import sort_key_in
+from dengine_sm.application._containers.table_reader import sort_key_in
 
 
 class IndexBuild:

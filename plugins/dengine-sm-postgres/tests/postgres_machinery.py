@@ -86,7 +86,7 @@ async def opened(**options):
 @contextmanager
 def giving_up_after(timeout_s, node):
     """Limit the calls of a running node to its log; its start and its stop get the usual time."""
-    retry = node._core.log._retry
+    retry = node._core.log._client.retry
     usual_s, retry.timeout_s = retry.timeout_s, timeout_s
     try:
         yield
