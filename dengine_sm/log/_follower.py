@@ -4,6 +4,8 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import suppress
+from functools import partial
 
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.contract import SnapshotMetadata
@@ -34,7 +36,7 @@ class Follower:
         """The custom format in which this node's equal states give identical snapshots."""
         self._is_applying = False
         """Whether the follower waits for its node, and so reads nothing."""
-        self._logged_divergence = ""
+        self._logged_divergence, self._reaches_beginning = "", False
 
     async def follow(self, first_index: int) -> AsyncGenerator[Committed | SnapshotMark]:
         """Yield committed entries from an index on, and marks, until the log is closed."""
@@ -108,11 +110,21 @@ class Follower:
 
     def starts(self) -> list[Position]:
         """Return from where entries can be counted, the newest first."""
-        return [one.position for one in self.published] or [Position()]
+        starts = [one.position for one in self.published]
+        return [*starts, Position()] if self._reaches_beginning or not starts else starts
+
+    async def reach_beginning(self) -> bool:
+        """Let the next `follow` begin at entry 1, unless the log was seeded or has been purged."""
+        client, term = self._client, self._client.identity.created_s
+        if all(one.origin.term == term and one.position.sequence for one in self.published):
+            with suppress(PurgedError):
+                await client.retry.call("read the log", partial(client.read, Place()))
+                self._reaches_beginning = True
+        return self._reaches_beginning
 
     def decode_from(self, start: Position, first_index: int) -> RecordDecoder:
         """Begin to count entries at a position."""
-        client, fetched = self._client, self.fetched
+        client, fetched, self._reaches_beginning = self._client, self.fetched, False
         client.clock.observe(start.time_ms, start.elapsed_ms)
         term, node = client.identity.created_s, client.metadata.node
         self.decoder = decoder = RecordDecoder(

@@ -97,6 +97,13 @@ class SupportsFormatName(Protocol):
         """Tell tools which state machine the log is for."""
 
 
+class SupportsBeginning(Protocol):
+    """A shared log, which may still have the entries before its oldest published snapshot."""
+
+    async def reach_beginning(self) -> bool:
+        """Lower `first_index` to 1 for the next `follow`; tell whether that is possible."""
+
+
 class SupportsVersions(Protocol):
     """A shared log whose nodes hand a custom machine's state to its next version."""
 

@@ -292,6 +292,10 @@ class SharedLog:
         """Yield committed entries from an index on, and marks, until the log is closed."""
         return self._follower.follow(first_index)
 
+    async def reach_beginning(self) -> bool:
+        """Lower `first_index` to 1 for the next `follow`; tell whether that is possible."""
+        return await self._follower.reach_beginning()
+
     def hurry(self) -> None:
         """Tell the store that this node waits for an entry of another."""
         if self._client.is_open and (store := offered(self.store, SupportsHurry)) is not None:

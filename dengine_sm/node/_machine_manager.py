@@ -312,11 +312,10 @@ class MachineManager:
             raise CorruptionError(f"{reason}; start the node again to refill this state machine")
         if self._shared is not None:  # it may have purged entries after this node's snapshots
             await fetch_snapshot(self._shared, self._snapshots, self._source)
-        is_log_whole = self._log.first_index <= 1
         # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory
         # that the next start discards, and the old state for `dengine-sm recover`.
         machine, directory, sessions = await begin_state(
-            source, self._directory, self._snapshots, self.versions, is_log_whole=is_log_whole
+            source, self._directory, self._snapshots, self.versions, self._log
         )
         if (applied := machine.last_applied()).index + 1 < self._log.first_index:
             await in_thread(machine.stop)

@@ -31,7 +31,7 @@ from dengine_sm.errors import (
     StorageFormatError,
 )
 from dengine_sm.files import is_full_disk, remove_directory
-from dengine_sm.log._optional import SupportsVersions
+from dengine_sm.log._optional import SupportsBeginning, SupportsVersions
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
 from dengine_sm.node._directory import DataDirectory, stored_by
@@ -62,12 +62,11 @@ async def begin_state(
     directory: DataDirectory,
     snapshots: SnapshotStore,
     versions: Versions | None = None,
-    *,
-    is_log_whole: bool = False,
+    log: CommitLog | None = None,
 ) -> tuple[StateMachine, Path, SessionTable]:
     """Fill a new machine from the newest readable snapshot; also return directory and sessions.
 
-    `versions` is set to continue after that snapshot. While the log is whole, any failure of a
+    `versions` is set to continue after that snapshot. While `log` is whole, any failure of a
     custom machine to load a snapshot of its own version counts as `SnapshotError`.
     """
     sessions = b""
@@ -90,7 +89,7 @@ async def begin_state(
                     f"{source.name!r} reads {format_of(machine)!r}"
                 )
             await in_thread(snapshot.verify)
-            await _install(machine, snapshot, versions, is_log_whole)
+            await _install(machine, snapshot, versions, log)
             sessions = await in_thread(sessions_in, snapshot.directory)
             break
         except BaseException as exc:
@@ -108,27 +107,36 @@ async def _install(
     machine: StateMachine,
     snapshot: PublishedSnapshot,
     versions: Versions | None,
-    is_log_whole: bool,
+    log: CommitLog | None,
 ) -> None:
     format = as_declared(snapshot.metadata.format)
     try:
         await install_into(machine, snapshot.metadata, snapshot.directory)
-    except SnapshotError as exc:
-        if versions is None or format in versions.alike:
-            raise
-        # Falling back to the log would give acknowledged commands another meaning.
-        raise StorageFormatError(
-            f"{versions.own!r} lists {format!r} in readable_formats, but cannot load its snapshot: "
-            f"{exc}. Fix that and start again, which loses nothing. {format!r} starts again too, "
-            "unless its nodes in a cluster have already stopped for the upgrade",
-            path=snapshot.directory,
-        ) from exc
     except Exception as exc:
-        # The code may have been edited under the same version, and have expected no snapshot.
-        if not (is_log_whole and versions and format in versions.alike) or is_full_disk(exc):
+        is_reported = isinstance(exc, SnapshotError)
+        if versions is None or (is_full_disk(exc) and not is_reported):
             raise
-        text = f"{snapshot.directory}: loading it raised {exc!r}{raised_at(exc)}"
-        raise SnapshotError(text, path=snapshot.directory) from exc
+        if format in versions.alike:
+            # The code may have been edited under the same version, and have expected no snapshot.
+            if log is not None and await _is_whole(log) and not is_reported:
+                text = f"{snapshot.directory}: loading it raised {exc!r}{raised_at(exc)}"
+                raise SnapshotError(text, path=snapshot.directory) from exc
+        elif is_reported:
+            # Falling back to the log would give acknowledged commands another meaning.
+            raise StorageFormatError(
+                f"{versions.own!r} lists {format!r} in readable_formats, but cannot load its "
+                f"snapshot: {exc}. Fix that and start again, which loses nothing. {format!r} "
+                "starts again too, unless its nodes in a cluster have already stopped for the "
+                "upgrade",
+                path=snapshot.directory,
+            ) from exc
+        raise
+
+
+async def _is_whole(log: CommitLog) -> bool:
+    """Tell whether a replay can begin at entry 1, and prepare a shared log for that."""
+    shared = offered(log, SupportsBeginning)
+    return log.first_index <= 1 or (shared is not None and await shared.reach_beginning())
 
 
 async def fetch_snapshot(
