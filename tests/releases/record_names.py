@@ -1,7 +1,7 @@
 """Record the names of the installed release: `python record_names.py RELEASE CHECKOUT`.
 
-It writes `api/RELEASE.txt` for `test_api.py`, and the files in `modules/` for `test_modules.py`.
-Recorded files never change.
+It writes `api/RELEASE.txt` for `test_api.py`, and the files in `modules/` for `test_modules.py` and
+`test_pickles.py`. Recorded files never change.
 """
 
 import ast
@@ -84,6 +84,30 @@ def taken_from_the_core(file):
             yield f"{path}:{node.attr}"
 
 
+def public_classes(names):
+    """Return our classes among some names, each with the shortest of its names."""
+    found = {}
+    for path in sorted(names, key=lambda path: (len(path), path)):
+        if inspect.isclass(thing := resolve(path)) and thing.__module__.startswith("dengine_sm"):
+            found.setdefault(thing, path)
+    return found
+
+
+def pickled_names(classes):
+    """Yield for each class its public name, the name in its pickles, and its public bases."""
+    for cls, path in classes.items():
+        bases = [classes[base] for base in cls.__mro__[1:] if base in classes]
+        yield " ".join([path, f"{cls.__module__}:{cls.__qualname__}", *bases])
+
+
+def promised_paths(known, classes, imported):
+    """Keep a private module only if a pickle may name it, or a plugin imports it."""
+    needed = {cls.__module__ for cls in classes}
+    for name in imported:  # the name after the colon may be a module too
+        needed |= {name.partition(":")[0], name.replace(":", ".")}
+    return [path for path in known if is_public(path) or path in needed]
+
+
 def write(name, lines):
     with (HERE / name).open("x") as file:
         file.writelines(f"{line}\n" for line in lines)
@@ -95,13 +119,14 @@ def main(release, checkout):
     mentioned = {one for one in mentioned if one.partition(":")[0] in known}  # not the examples
     documented = {one.partition(":")[0] for one in mentioned}
     sources = checkout.glob("plugins/*/src/**/*.py")
+    imported = {name for file in sources for name in taken_from_the_core(file)}
+    exported = sorted(name for one in documented for name in exports(one))
+    classes = public_classes({*exported, *(one for one in mentioned if ":" in one)})
     write(f"api/{release}.txt", api(mentioned))
-    write(f"modules/{release}/paths.txt", known)
-    write(f"modules/{release}/exports.txt", sorted(n for one in documented for n in exports(one)))
-    write(
-        f"modules/{release}/plugin-imports.txt",
-        sorted({name for file in sources for name in taken_from_the_core(file)}),
-    )
+    write(f"modules/{release}/paths.txt", promised_paths(known, classes, imported))
+    write(f"modules/{release}/exports.txt", exported)
+    write(f"modules/{release}/plugin-imports.txt", sorted(imported))
+    write(f"modules/{release}/classes.txt", sorted(pickled_names(classes)))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,13 @@
-"""Every module of a release still imports, with the names that programs and plugins use.
+"""The modules of a release still import, with the names that programs and plugins use.
 
-`record_names.py` writes three files into `modules/RELEASE/`:
+`record_names.py` writes these files into `modules/RELEASE/`:
 
-- `paths.txt`: all modules of the core and the plugins.
+- `paths.txt`: the modules of the core and the plugins. Since 0.5.0 it lists a private module only
+  if that defines a public class, which a pickle may name, or if a plugin imports it.
 - `exports.txt`: the public names of the modules that the manual or an example uses.
 - `plugin-imports.txt`: what the plugins of that release import from the core. They stay installed
   when the core is upgraded.
+- `classes.txt`, since 0.5.0: see `test_pickles.py`.
 """
 
 import sys
