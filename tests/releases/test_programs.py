@@ -6,24 +6,24 @@ import sys
 from pathlib import Path
 
 import pytest
+from releases.costly import with_repeats
 from support.effort import EFFORT
 from support.postgres import skip_without_postgres
 
 PROGRAMS = Path(__file__).with_name("programs")
 IMPORTED = PROGRAMS, PROGRAMS.with_name("data"), PROGRAMS.parents[1]
+NAMES = sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
 COSTLY = {f"117e0d6/{name}.py" for name in ("backups", "commands_by_url", "monitoring", "moves")}
+COSTLY |= {"f783c63/backup_target.py"}  # the target of 0.4.0 runs the same kit
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
-)
+@pytest.mark.parametrize("name", with_repeats(NAMES, COSTLY))
 def test_a_program_runs_to_its_end(name, tmp_path):
-    if name in COSTLY and EFFORT == 1:
-        pytest.skip("runs with DENGINE_SM_EFFORT=2")
     if "url_of" in (PROGRAMS / name).read_text():
         skip_without_postgres()
     environ = {key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM")}
+    environ["DENGINE_SM_EFFORT"] = str(EFFORT)
     environ["PYTHONPATH"] = os.pathsep.join([*map(str, IMPORTED), environ.get("PYTHONPATH", "")])
 
     done = subprocess.run(

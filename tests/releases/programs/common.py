@@ -7,7 +7,10 @@ import select
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+from support.effort import EFFORT
 
 DENGINE_SM = [sys.executable, "-m", "dengine_sm.cli"]
 LIMIT_S = 120
@@ -18,11 +21,22 @@ def last_line(text):
 
 
 def cli(*arguments, code=0):
-    """Return what a command of `dengine-sm` prints."""
-    done = subprocess.run(
-        [*DENGINE_SM, *arguments], capture_output=True, text=True, timeout=LIMIT_S
-    )
-    assert done.returncode == code, f"{arguments[0]}: {done.returncode}, {last_line(done.stderr)}"
+    """Return what a command of `dengine-sm` prints.
+
+    Starting a process costs more than most commands, so by default they run in this one. The thread
+    is for callers that have a running event loop.
+    """
+    if EFFORT > 1 or arguments[0] == "conformance":
+        command = [*DENGINE_SM, *arguments]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
+        observed = done.returncode
+    else:
+        from support.cli import cli as in_this_process
+
+        with ThreadPoolExecutor(1) as thread:
+            done = thread.submit(in_this_process, *arguments, code=None).result()
+        observed = done.exit_code
+    assert observed == code, f"{arguments[0]}: {observed}, {last_line(done.stderr)}"
     return done.stdout
 
 

@@ -1,6 +1,8 @@
-"""What the programs of 0.4.0 share. Importing it keeps the caches of URLs in `./cache`."""
+"""What the programs since 0.4.0 share. Importing it keeps the caches of URLs in `./cache`."""
 
+import contextlib
 import json
+import logging
 import os
 import urllib.error
 import urllib.request
@@ -29,10 +31,24 @@ def raises(kind, function, *arguments, **options):
     raise AssertionError(f"{function.__name__}{arguments}: no {kind.__name__}")
 
 
-def http(url, body=None):
+def http(url, body=None, **headers):
     """Return status and body."""
+    headers = {name.replace("_", "-"): value for name, value in headers.items()}
+    request = urllib.request.Request(url, body, headers)
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, body) as answer:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as answer:
             return answer.status, answer.read()
     except urllib.error.HTTPError as error:
         return error.code, error.read()
+
+
+@contextlib.contextmanager
+def logged(name, level):
+    """Yield a growing list of the records that reach a logger with exactly this level."""
+    records, handler = [], logging.Handler()
+    handler.emit = lambda record: record.levelname == level and records.append(record)
+    logging.getLogger(name).addHandler(handler)
+    try:
+        yield records
+    finally:
+        logging.getLogger(name).removeHandler(handler)
