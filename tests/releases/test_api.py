@@ -8,6 +8,7 @@ To record a release: python tests/releases/test_api.py MODULE... > tests/release
 """
 
 import enum
+import functools
 import importlib
 import inspect
 import re
@@ -30,6 +31,7 @@ MARKS = {
 }
 
 
+@functools.cache
 def members(cls):
     found = set()
     for base in cls.__mro__:

@@ -125,8 +125,7 @@ def test_what_was_removed_names_its_replacement(words):
     assert REMOVED[words] in result.stderr.partition("was removed")[2]
 
 
-@pytest.mark.parametrize("release", RELEASES)
-async def test_routes_and_fields_are_kept(release, tmp_path):
+async def test_routes_and_fields_are_kept(tmp_path):
     config = NodeConfig(NodeSection(data_dir=tmp_path))
     async with NodeBuilder(config).build() as node, NodeServer(node) as server:
         described = await asyncio.to_thread(routes, server.address)
@@ -134,14 +133,15 @@ async def test_routes_and_fields_are_kept(release, tmp_path):
 
     handled = {*unary, *streaming, "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"}
     served = {path: route for path, route in described.items() if path in handled}
-    assert [*breaks(release, "routes", served)] == []
+    for release in RELEASES:
+        assert [*breaks(release, "routes", served)] == [], release
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*is deprecated:DeprecationWarning")
-@pytest.mark.parametrize("release", RELEASES)
-def test_every_configuration_key_is_accepted(release, tmp_path):
-    for text in checkable(RELEASES[release]["config"].values()):
+def test_every_configuration_key_is_accepted(tmp_path):
+    texts = {text for release in RELEASES.values() for text in release["config"].values()}
+    for text in checkable(sorted(texts)):
         (tmp_path / "node.toml").write_text(text)
         config = load_config(tmp_path / "node.toml", environ={})
         structure_options(find(Backend, config.state_machine.backend), config.state_machine.options)

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from support.effort import EFFORT
 
 from dengine_sm import conformance
 
@@ -83,6 +84,7 @@ def test_old_classes_run_todays_checks(tmp_path):
     (tmp_path / "test_old.py").write_text(CLASSES)
     chosen = " or ".join(f"({name} and {check})" for name, check in EXPECTED)
     command = [sys.executable, "-m", "pytest", "-v", "--conformance-seed=3", "-k", chosen]
+    command += ["--conformance-profile=quick"] * (EFFORT == 1)
 
     shown = subprocess.run(
         command, cwd=tmp_path, capture_output=True, text=True, check=False

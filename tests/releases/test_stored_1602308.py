@@ -5,6 +5,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from releases.costly import with_repeats
 from releases.data.ranks import BOOKING, Ranks, Row
 from releases.data.read_1602308 import CASES, SMALL_SEGMENTS, assert_whole
 from support.cli import cli
@@ -15,6 +16,8 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 GO_ON = {"kv-file-killed", "kv-lmdb-stopped", "machine-file-killed", "machine-sqlite-stopped"}
 GO_ON |= {"machine-connect-killed"}
+VARIANTS = {case for case in CASES if case.endswith(("lmdb-killed", "rocksdb-killed"))}
+"""Other cases have the same formats."""
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +29,7 @@ def unpacked(tmp_path_factory):
     shutil.rmtree(root)
 
 
-@pytest.fixture(params=CASES)
+@pytest.fixture(params=with_repeats(CASES, VARIANTS))
 def case(request, unpacked, tmp_path, monkeypatch):
     """Lay out a verified data directory in the working directory."""
     shutil.copytree(unpacked / request.param, tmp_path, dirs_exist_ok=True)

@@ -12,6 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from releases.costly import with_repeats
 from releases.processes import Release
 
 from dengine_sm import NodeBuilder
@@ -39,7 +40,7 @@ def builder(directory, machine=shop.Second, backend="file"):
     return NodeBuilder(config).state_machine(machine)
 
 
-@pytest.mark.parametrize("backend", ["file", "sqlite"])
+@pytest.mark.parametrize("backend", with_repeats(["file", "sqlite"], {"sqlite"}))
 @pytest.mark.slow
 async def test_a_kill_at_any_step_of_the_switch_loses_nothing(written, tmp_path, backend):
     """A copy of the directory around each change to its files is what a kill would leave."""
