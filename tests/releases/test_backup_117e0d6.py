@@ -8,7 +8,7 @@ import pytest
 from backup.clock import virtual_clocks
 from releases.data.club import ClockedClub, Members
 from releases.data.read_1602308 import unpack
-from releases.stored_117e0d6 import ARCHIVE
+from releases.readers import archive_of
 from support.cli import cli
 from support.polling import until_async
 
@@ -29,7 +29,7 @@ async def test_its_ranges_are_merged_with_new_ones_and_its_history_stays(tmp_pat
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(merging, "LEAST_SHIPMENTS", 4)
     monkeypatch.setattr(Shipper, "_place", lambda _: "")  # unpacked files have other inodes
-    unpack(ARCHIVE, "machine-file-backup-killed")
+    unpack(archive_of("117e0d6"), "machine-file-backup-killed")
     notes, target = json.loads(Path("notes.json").read_text()), DirectoryTarget(Path("backup"))
     oldest = layout.list_branches(target)[2].ranges[0]
     config = NodeConfig(

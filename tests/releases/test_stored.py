@@ -14,8 +14,10 @@ from pathlib import Path
 
 import pytest
 from dengine_sm.kv.memory import MemoryEngine
+from releases.costly import with_repeats
 from releases.data import read_6286cdb, read_d706cf8
 from releases.data.raffle import NewRaffle
+from releases.readers import archive_of
 from support import damage, disk
 from support.cli import cli
 
@@ -48,15 +50,16 @@ SMALL = [b"kept0", b"kept1", b"kept2", b"minute0", b"minute1", b"minute2"]
 
 def cases(*others):
     names = "file", "sqlite", "lmdb", "rocksdb", *others
-    return ["file-nosnapshot-killed", *(f"{n}-{e}" for n in names for e in ("stopped", "killed"))]
+    found = ["file-nosnapshot-killed", *(f"{n}-{e}" for n in names for e in ("stopped", "killed"))]
+    return with_repeats(found, {"lmdb-killed", "rocksdb-killed"})  # the same formats as others
 
 
 @pytest.fixture(scope="module")
 def unpacked(tmp_path_factory):
     root = tmp_path_factory.mktemp("releases")
-    for archive in Path(__file__).with_name("data").glob("*.tar.xz"):
-        with tarfile.open(archive) as tar:
-            tar.extractall(root / archive.name[:7], filter="data")
+    for release in ("d706cf8", "6286cdb"):
+        with tarfile.open(archive_of(release)) as tar:
+            tar.extractall(root / release, filter="data")
     yield root
     shutil.rmtree(root)
 

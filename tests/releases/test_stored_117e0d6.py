@@ -1,10 +1,10 @@
 """What release 0.4.0 stored opens whole. The etcd plugin tests its shared log."""
 
 import pytest
+from releases.costly import with_repeats
 from releases.data.read_1602308 import unpack
 from releases.programs.urls import url_of
-from releases.stored_117e0d6 import ARCHIVE, assert_whole
-from support.effort import EFFORT
+from releases.readers import Reader, archive_of
 from support.postgres import skip_without_postgres
 
 pytestmark = pytest.mark.slow
@@ -44,28 +44,34 @@ VARIANTS = {
     "machine-file-killed",
     "machine-file-backup-killed",
     "machine-sqlite-killed",
+    "machine-lmdb-stopped",
+    "machine-rocksdb-stopped",
     "machine-connect-postgres",
 }
 """Other cases have the same formats."""
 
 
+@pytest.fixture(scope="module")
+def reader():
+    with Reader("117e0d6") as reader:
+        yield reader
+
+
 @pytest.fixture(autouse=True)
 def _unpacked(case, tmp_path, monkeypatch):
-    if case in VARIANTS and EFFORT == 1:
-        pytest.skip("runs with DENGINE_SM_EFFORT=2")
     monkeypatch.chdir(tmp_path)
-    unpack(ARCHIVE, case)
+    unpack(archive_of("117e0d6"), case)
 
 
-@pytest.mark.parametrize("case", GO_ON + OTHERS)
-def test_data_of_117e0d6_opens_whole(case):
-    assert_whole(case, goes_on=case in GO_ON)
+@pytest.mark.parametrize("case", with_repeats(GO_ON + OTHERS, VARIANTS))
+def test_data_of_117e0d6_opens_whole(reader, case):
+    reader.assert_whole(case, goes_on=case in GO_ON)
 
 
-@pytest.mark.parametrize("case", SHARED)
-def test_a_log_of_117e0d6_opens_whole(case):
+@pytest.mark.parametrize("case", with_repeats(SHARED, VARIANTS))
+def test_a_log_of_117e0d6_opens_whole(reader, case):
     if (log := case.split("-")[2]) == "postgres":
         skip_without_postgres()
 
     with url_of(log) as url:
-        assert_whole(case, url, goes_on="moved" not in case)
+        reader.assert_whole(case, url, goes_on="moved" not in case)

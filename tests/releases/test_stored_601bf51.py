@@ -1,12 +1,10 @@
 """What release 0.3.0 stored opens whole. The etcd plugin tests its shared log."""
 
-from pathlib import Path
-
 import pytest
+from releases.costly import with_repeats
 from releases.data.read_1602308 import unpack
-from releases.stored_601bf51 import assert_whole
+from releases.readers import Reader, archive_of
 
-ARCHIVE = Path(__file__).with_name("data") / "601bf51.tar.xz"
 GO_ON = [
     "kv-sqlite-stopped",
     "kv-lmdb-purged-stopped",
@@ -30,14 +28,27 @@ OTHERS = [
     "machine-rocksdb-killed",
     "machine-rocksdb-purged-stopped",
 ]
-FAST = ["kv-sqlite-stopped", "machine-connect-killed"]
-SLOW = [pytest.param(case, marks=pytest.mark.slow) for case in GO_ON + OTHERS if case not in FAST]
+VARIANTS = {
+    "machine-connect-stopped",
+    "machine-file-purged-killed",
+    "machine-sqlite-stopped",
+    "machine-sqlite-killed",
+    "kv-lmdb-stopped",
+    *(case for case in OTHERS if case.startswith(("machine-lmdb", "machine-rocksdb"))),
+}
+"""Other cases have the same formats."""
+
+
+@pytest.fixture(scope="module")
+def reader():
+    with Reader("601bf51") as reader:
+        yield reader
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", FAST + SLOW)
-def test_data_of_601bf51_opens_whole(case, tmp_path, monkeypatch):
+@pytest.mark.parametrize("case", with_repeats(GO_ON + OTHERS, VARIANTS))
+def test_data_of_601bf51_opens_whole(reader, case, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    unpack(ARCHIVE, case)
+    unpack(archive_of("601bf51"), case)
 
-    assert_whole(case, goes_on=case in GO_ON)
+    reader.assert_whole(case, goes_on=case in GO_ON)

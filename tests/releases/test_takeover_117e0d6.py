@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 from releases.data.read_1602308 import unpack
-from releases.stored_117e0d6 import ARCHIVE, DATA, assert_whole
+from releases.readers import DATA, Reader, archive_of
 from support.cli import cli, cli_json
 
 pytestmark = pytest.mark.slow
 
+ARCHIVE = archive_of("117e0d6")
 READ = """
 import asyncio, functools, json, sys
 import read_117e0d6 as stored
@@ -51,5 +52,6 @@ def test_a_moved_directory_of_117e0d6_keeps_its_backup(tmp_path, monkeypatch):
 
     cli("keep-backup", "--target", "data", "--backup", "backup")
 
-    assert_whole(case, goes_on=False)
+    with Reader("117e0d6") as reader:
+        reader.assert_whole(case, goes_on=False)
     assert cli_json("verify", "--target", "backup")[0]["branch"] == 3

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from etcd_machinery import members
-from releases import stored_117e0d6, stored_601bf51
 from releases.data.read_1602308 import unpack
+from releases.readers import Reader, archive_of
 
 
 def put_back(endpoint, stored):
@@ -45,15 +45,22 @@ def test_a_log_of_601bf51_opens_whole(case, tmp_path, tmp_path_factory, monkeypa
     with members(tmp_path_factory.mktemp("etcd"), 1) as etcd:
         (endpoint,) = etcd.options()["endpoints"]
         put_back(endpoint, json.loads(Path("etcd.json").read_text()))
-        stored_601bf51.assert_whole(case, endpoint, goes_on=True)
+        with Reader("601bf51") as reader:
+            reader.assert_whole(case, endpoint)
 
 
 @pytest.mark.slow
-def test_a_log_of_117e0d6_opens_whole(tmp_path, tmp_path_factory, monkeypatch):
+@pytest.mark.parametrize(
+    ("release", "case"), [("117e0d6", "sessions-memory-etcd"), ("f783c63", "simple-etcd")]
+)
+def test_a_log_that_was_written_by_url_opens_whole(
+    release, case, tmp_path, tmp_path_factory, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
-    unpack(stored_117e0d6.ARCHIVE, "sessions-memory-etcd")
+    unpack(archive_of(release), case)
 
     with members(tmp_path_factory.mktemp("etcd"), 1) as etcd:
         (endpoint,) = etcd.options()["endpoints"]
         put_back(endpoint, json.loads(Path("etcd.json").read_text()))
-        stored_117e0d6.assert_whole("sessions-memory-etcd", f"etcd://{endpoint}/club")
+        with Reader(release) as reader:
+            reader.assert_whole(case, f"etcd://{endpoint}/club")
