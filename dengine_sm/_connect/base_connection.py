@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.dropped import warn_when_dropped
-from dengine_sm._connect.errors import NotLocalError
 from dengine_sm._connect.opener import Opener
+from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:

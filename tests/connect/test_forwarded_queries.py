@@ -17,8 +17,9 @@ from support.polling import until, until_async
 from support.site import site, source
 
 from dengine_sm import ClientError, CommandFailed, connect
-from dengine_sm._connect import command_socket, dispatcher, query_thread, router
+from dengine_sm._connect import command_socket, dispatcher, router
 from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm.application._hosted.connect import query_thread
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.node._internal import core_of
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.command_socket import CommandClient
-from dengine_sm._connect.errors import NotLocalError, TooLargeError
+from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError
 from dengine_sm.application._hosted.connect.feed import WAIT_S, Request
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 from dengine_sm._base.threads import in_daemon
-from dengine_sm._connect.errors import NotLocalError
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Machine
+from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.application._hosted.connect.local_reads import LocalReader
 from dengine_sm.application._internal import (
     SHOW_S,

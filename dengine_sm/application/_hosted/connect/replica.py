@@ -17,13 +17,13 @@ from typing import Any, TypeAlias, cast
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signals import raise_interruption
-from dengine_sm._connect.errors import TooLargeError
 from dengine_sm._connect.target import Directory
 from dengine_sm._history import source as past
 from dengine_sm._history.open import open_source
 from dengine_sm._history.replay import replay
 from dengine_sm._locations.parsing import parse
 from dengine_sm.application import Application, Machine
+from dengine_sm.application._hosted.connect.errors import TooLargeError
 from dengine_sm.application._hosted.connect.follower_view import LogTail
 from dengine_sm.application._hosted.connect.host_link import HostLink, HostTail
 from dengine_sm.application._hosted.connect.key_rows import KeyRows
