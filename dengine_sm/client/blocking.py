@@ -8,12 +8,10 @@ import functools
 import ssl
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import suppress
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from dengine_sm._base import tracing
 from dengine_sm._base.loop_thread import LoopThread
-from dengine_sm.application import Part, Query
-from dengine_sm.application._internal import decimals
 from dengine_sm.client._client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock
 from dengine_sm.client.watch import Changes
@@ -21,10 +19,13 @@ from dengine_sm.errors import ClientError
 from dengine_sm.kv import Compare
 from dengine_sm.node._session import Once, Session
 
+if TYPE_CHECKING:
+    from dengine_sm.application import Part, Query
+
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-M = TypeVar("M", bound=Part)
+M = TypeVar("M", bound="Part")
 T_co = TypeVar("T_co", covariant=True)
 LeaseT = TypeVar("LeaseT", bound=Lease, covariant=True)
 LockT = TypeVar("LockT", bound=Lock, covariant=True)
@@ -61,9 +62,7 @@ def _blocking(
 
     @functools.wraps(method)
     def call(self: _Blocking[T], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        context, trace = decimals.own_context(), tracing.current()
-        if context is None and not trace:
-            return self._loop.run(method(self._inner, *args, **kwargs))
+        context, trace = decimal.getcontext(), tracing.current()
 
         async def in_callers_context() -> R:
             with decimal.localcontext(context), tracing.under(trace):
