@@ -1,4 +1,4 @@
-"""`connect`: a `Machine` for the threads and processes of a service.
+"""`connect`: a state machine for the threads and processes of a service.
 
 One process hosts the node of a directory, and the others send it their commands:
 
@@ -6,6 +6,10 @@ One process hosts the node of a directory, and the others send it their commands
     blocking command   Connection ─▶ Dispatcher ─▶ CommandClient ─▶ the hosting process
     anything else      Connection ─▶ Router ─▶ the node in this process, or a Client
 
-The `Router` runs in a background thread. So does `Hosting`, which carries out what
+The `Router` runs in a background thread. So does the `ElectionLoop`, which carries out what
 `election.decide` says about who hosts and deploys.
+
+This folder serves any machine, and asks it through `Hosted` and `HostPart`. The `custom_` files
+answer for a custom machine. `application/_hosted/connect/` answers for a `Machine`, and has the
+first two paths.
 """

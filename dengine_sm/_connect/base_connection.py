@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.dropped import warn_when_dropped
 from dengine_sm._connect.opener import Opener
-from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:
@@ -58,7 +55,7 @@ class BaseConnection:
         dispatcher = self._dispatcher()
         router, limit_s = dispatcher.router, self._probe_s
         try:
-            return dispatcher.run(router.probe(router.local_queries.scrape, limit_s), limit_s)
+            return dispatcher.run(router.probe(router.scrape, limit_s), limit_s)
         except Exception as exc:  # also the reason why this process cannot start the node
             logger.warning("the node's metrics are not available: %s", exc)
             return _DOWN
@@ -96,12 +93,8 @@ class BlockingBase(BaseConnection):
 
     def open(self) -> None:
         """Wait until there is a node to call. From now on, this process may host it."""
-        if self._opener.is_readonly:
-            self._opener.reader().run(id)
-            return
         dispatcher = self._dispatcher()
         dispatcher.run(dispatcher.router.wait_ready(), None)
-        _check_newer_code(dispatcher)
 
     def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
@@ -139,13 +132,8 @@ class AsyncBase(BaseConnection):
 
     async def open(self) -> None:
         """Wait until there is a node to call. From now on, this process may host it."""
-        if self._opener.is_readonly:
-            await self._opener.reader().run_async(id)
-            return
         dispatcher = self._dispatcher()
         await dispatcher.run_async(dispatcher.router.wait_ready(), None)
-        if dispatcher.hosting and dispatcher.hosting.own.has_newer_code:
-            await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
 
     async def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
@@ -158,17 +146,3 @@ class AsyncBase(BaseConnection):
     async def status(self) -> dict[str, Any]:
         """Return the node's status; see `Connection.status`."""
         return await in_daemon(self._status, "dengine_sm status")
-
-
-def _check_newer_code(dispatcher: Dispatcher) -> None:
-    """Raise now if this code cannot read the state, rather than at its first command."""
-    if (
-        dispatcher.local is not None
-        and dispatcher.hosting
-        and dispatcher.hosting.own.has_newer_code
-    ):
-        try:
-            dispatcher.local.run(lambda state: state.query(id, math.inf))
-        except NotLocalError as exc:
-            if exc.schema_error is not None:
-                raise exc.schema_error from exc.schema_error.__cause__

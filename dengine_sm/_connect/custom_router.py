@@ -7,11 +7,11 @@ from functools import partial
 
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm._connect.custom_batches import BatchQueue, Results, send_envelopes
-from dengine_sm._connect.custom_machine import CustomMachine, not_deployed
 from dengine_sm._connect.election import Happened
+from dengine_sm._connect.election_loop import ElectionLoop
 from dengine_sm._connect.fingerprint import FORMAT
-from dengine_sm._connect.host import Hosting, is_machines_own
 from dengine_sm._connect.router import Router, as_from_server, report_call
+from dengine_sm._connect.start_failures import is_machines_own, not_deployed
 from dengine_sm.client import Client
 from dengine_sm.client._client import send_envelope
 from dengine_sm.contract import ApplyResult
@@ -22,6 +22,7 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
     QueryError,
+    StorageFormatError,
     UnsupportedError,
 )
 from dengine_sm.log._envelopes import Envelope
@@ -33,9 +34,11 @@ from dengine_sm.node._session import NoRetryError, SessionPool
 class CustomRouter(Router):
     """A `Router` for commands and queries that are bytes."""
 
-    def __init__(self, client: Client, hosting: Hosting | None, machine: CustomMachine) -> None:
-        super().__init__(client, hosting)
-        self._machine = machine
+    def __init__(
+        self, client: Client, election: ElectionLoop | None, same_commands_as: tuple[str, ...]
+    ) -> None:
+        super().__init__(client, election)
+        self._same_commands_as, hosting = same_commands_as, self.hosting
         self.sessions = SessionPool(self._propose, self.timeout_s, is_custom=True)
         self._has_own_log = hosting is not None and hosting.directory.has_own_log
         self._to_node, self._to_host = BatchQueue(self._submit_all), BatchQueue(self._forward_all)
@@ -88,9 +91,10 @@ class CustomRouter(Router):
     async def _forward_all(self, envelopes: list[bytes]) -> Results:
         self._route(is_known=False)
         # Only a process with `host=False` follows an older version; any other takes over.
-        host, own = self.hosting.own.host if self.hosting else None, self._machine
-        if host and host.version < own.version and host.modules[FORMAT] not in own.same_commands_as:
-            raise not_deployed(own.format, host.modules[FORMAT])
+        if self.hosting and (host := self.hosting.own.host):
+            own = self.hosting.own.code
+            if host.version < own.version and host.modules[FORMAT] not in self._same_commands_as:
+                raise not_deployed(own.modules[FORMAT], host.modules[FORMAT])
         return await asyncio.to_thread(send_envelopes, self._socket, envelopes)
 
     async def query_bytes(self, query: bytes) -> bytes:
@@ -112,13 +116,15 @@ class CustomRouter(Router):
         return await self._retry(ask)
 
     def _route(self, is_known: bool) -> Node | None:
-        hosting = self.hosting
-        if hosting is not None and (error := hosting.lasting_failure()) is not None:
-            if hosting.awaits_newer_version():
+        election = self.election
+        if election is not None and (error := election.failures.lasting_failure()) is not None:
+            hosting = election.hosting
+            # This code is too old for the data, and another process can take over.
+            if isinstance(error, StorageFormatError) and hosting.membership.has_higher_version():
                 raise ClientError(str(error), code="UNAVAILABLE")
             if is_machines_own(error):  # unwrapped, it would seem to come from this call
                 raise NoRetryError(
-                    f"the node cannot start, because {self._machine.cls.__name__} has raised "
+                    f"the node cannot start, because {hosting.machine.cls.__name__} has raised "
                     f"{type(error).__name__}: {error}; start a worker with corrected code",
                     code="INTERNAL",
                 ) from error

@@ -34,7 +34,7 @@ def warn_when_dropped(stays_open: Callable[[], bool]) -> object:
 
 def _callers_line() -> str:
     frame = inspect.currentframe()
-    while frame and str(frame.f_globals.get("__name__")).startswith("dengine_sm._connect."):
+    while frame and str(frame.f_globals.get("__name__")).startswith("dengine_sm."):
         frame = frame.f_back
     return f"{frame.f_code.co_filename}:{frame.f_lineno}" if frame else "an unknown line"
 

@@ -8,12 +8,12 @@ Every process follows the same rules:
 - The host deploys its code when a process with that code has sent a command, or when no process
   has other code. A timer that is due is reason enough, unless the deploy loses something.
 - A process sets the retention at most once, so no reconnect or takeover brings an old one back.
-- A process with `host=False` claims nothing.
+- A process with `host=False` never claims the node, that is, never asks to host it.
 - A host that is not the service leaves the node to a process that is, or that can become it.
 - A host whose code would answer other processes wrongly gives way to them.
 
-`decide` changes nothing and does no I/O of its own. `Hosting` reports events to it, and carries out
-the actions that it returns.
+`decide` changes nothing and does no I/O of its own. `Hosting` reports events to it, and the
+`ElectionLoop` carries out the actions that it returns.
 """
 
 from __future__ import annotations
@@ -166,9 +166,9 @@ class Action(Enum):
     COMPETE = auto()
     """Try to take the directory's lock at once."""
     DEFER = auto()
-    """Give other processes a head start for the lock."""
+    """Pause, so that other processes try the lock first."""
     DEFER_LONGER = auto()
-    """Give even those that defer a head start."""
+    """Pause for longer, so that even those that defer try first."""
 
 
 Decision: TypeAlias = tuple[Candidate, Action]
@@ -207,7 +207,7 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case Happened.HOST_LOST:
             return attrs.evolve(own, host=None), Action.NOTHING
         case Happened.NODE_FREE:
-            # A head start is finite, because the successor may die before it hosts.
+            # The pause is finite, because the successor may die before it hosts.
             if own.is_outranked and not own.code.has_commanded:
                 return own, Action.DEFER_LONGER
             is_second = own.is_superseded or own.failure is not None

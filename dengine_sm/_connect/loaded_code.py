@@ -9,15 +9,16 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from dengine_sm.application._model.definition import MachineClass
+if TYPE_CHECKING:
+    from dengine_sm.application._model.definition import MachineClass
 
 MAIN = ("__main__", "__mp_main__")
 CLASS = "<class>"
 """The key of the schema's digest."""
 METHODS = "<methods>"
 """The key of the names of the methods, and of the classes that define them."""
-_OF_MACHINE = "dengine_sm.application._machine"
 
 
 def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) -> dict[str, str]:
@@ -79,7 +80,8 @@ def _classes_of(machine: type) -> Iterator[str]:
     """Name each base that defines something, by its file's content: it may run as `__main__`."""
     for cls in machine.__mro__:
         members = vars(cls)["__body__"].members if "__body__" in vars(cls) else vars(cls)
-        if cls.__module__ != _OF_MACHINE and any(not name.startswith("__") for name in members):
+        is_ours = "__backend__" in vars(cls)  # `Machine` and `Part`, which differ between releases
+        if not is_ours and any(not name.startswith("__") for name in members):
             source = b""
             with suppress(KeyError, OSError, TypeError):  # it has no file
                 source = Path(vars(sys.modules[cls.__module__])["__file__"]).read_bytes()

@@ -36,7 +36,7 @@ class Process:
 
 
 class Standing(IntEnum):
-    """What a process is to the data."""
+    """How close a process is to being the service; the highest one should host the node."""
 
     READER = 0
     SUCCESSOR = 1

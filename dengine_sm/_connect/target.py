@@ -69,7 +69,7 @@ class Directory:
     clock: Clock = attrs.field(default=SystemClock(), kw_only=True)
     """The source of the time for its node and for local queries; a test may move it."""
     is_visitor: bool = False
-    """Whether its node deploys nothing and runs no timers or tasks: `host=False` on a URL."""
+    """True for `host=False` on a URL: a visitor is a node that deploys nothing and runs no jobs."""
     read_backup: Location | None = None
     """The continuous backup that a read-only connection reads; `path` then only names it."""
 

@@ -11,6 +11,10 @@ def hosting(connection):
     return connection._opener.dispatcher().hosting
 
 
+def election(connection):
+    return connection._opener.dispatcher().router.election
+
+
 def step(connection, seconds=0):
     """Let time pass, and run the election's step; return the seconds until more is due.
 
@@ -22,9 +26,9 @@ def step(connection, seconds=0):
             now_ms, one.clock = one.clock.boot_ms(), ManualClock()
             one.clock.advance(now_ms / 1000)
         one.clock.advance(seconds)
-        return one.step()
+        return loop.step()
 
-    one = hosting(connection)
+    one, loop = hosting(connection), election(connection)
     return connection._opener.dispatcher().run(advance())
 
 

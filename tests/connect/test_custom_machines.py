@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from connect.hosts import hosting, pause_of, step
+from connect.hosts import election, hosting, pause_of, step
 from connect.test_urls import url as url
 from support.cli import cli
 from support.polling import until
@@ -330,7 +330,7 @@ def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opene
     for one in workers:
         with pytest.raises(ClientError, match="Sum has raised ZeroDivisionError"):
             one.query(b"total")
-        assert not one._opener.dispatcher().run(hosting(one)._host())  # it starts no node
+        assert not one._opener.dispatcher().run(election(one)._host())  # it starts no node
     fixed = opened(Fixed, where)
     until(lambda: "not stepped down" in hosting(workers[caller]).obstacle)  # it may be a script
     assert fixed.execute(b"add 1") == b"8"

@@ -17,9 +17,8 @@ from support.polling import until, until_async
 from support.site import site, source
 
 from dengine_sm import ClientError, CommandFailed, connect
-from dengine_sm._connect import command_socket, dispatcher, router
 from dengine_sm._connect.command_socket import CommandClient
-from dengine_sm.application._hosted.connect import query_thread
+from dengine_sm.application._hosted.connect import call_server, dispatcher, query_thread, router
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.node._internal import core_of
 
@@ -82,8 +81,8 @@ def test_only_the_first_query_uses_grpc(host, tmp_path, over_grpc):
 
 @pytest.fixture
 def on_the_loop(monkeypatch):
-    ran, run_query = [], command_socket.run_query
-    monkeypatch.setattr(command_socket, "run_query", lambda *a: ran.append(1) or run_query(*a))
+    ran, run_query = [], call_server.run_query
+    monkeypatch.setattr(call_server, "run_query", lambda *a: ran.append(1) or run_query(*a))
     monkeypatch.setattr(query_thread, "_IDLE_S", 60)
     return ran
 

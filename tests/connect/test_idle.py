@@ -8,7 +8,7 @@ from support.polling import until
 
 from dengine_sm import Machine, command, connect, query
 from dengine_sm._base.ticks import until_tick
-from dengine_sm._connect import metrics
+from dengine_sm.application._hosted.connect import query_metrics
 from dengine_sm.application._runtime import watchdog
 
 RELEASED = threading.Event()
@@ -68,10 +68,12 @@ def test_a_sleeping_watchdog_reports_a_long_command(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_a_standby_reports_each_query_that_follows_a_pause(tmp_path, monkeypatch):
-    call = metrics.call_service
-    monkeypatch.setattr(metrics, "_REPORT_S", 0.01)
+    call = query_metrics.call_service
+    monkeypatch.setattr(query_metrics, "_REPORT_S", 0.01)
     monkeypatch.setattr(
-        metrics, "call_service", lambda *args, timeout_s=None, **options: call(*args, **options)
+        query_metrics,
+        "call_service",
+        lambda *args, timeout_s=None, **options: call(*args, **options),
     )
 
     def counted():

@@ -128,7 +128,7 @@ def test_a_script_cannot_shorten_the_retention_of_a_live_service(tmp_path):
         with connect(jobs().Jobs, tmp_path, history=DAY) as script:
             whose(script)
 
-            assert hosting(script)._retention() == MONTH
+            assert hosting(script).retention() == MONTH
 
 
 def test_a_reconnect_of_an_earlier_release_shortens_no_retention(tmp_path):
@@ -143,10 +143,10 @@ def test_a_shorter_retention_waits_for_a_command(tmp_path, caplog):
         pass
     with connect(jobs().Jobs, tmp_path, history=DAY) as service:
         read(service, "0")
-        assert hosting(service)._retention() == MONTH
+        assert hosting(service).retention() == MONTH
         assert "the shorter retention waits" in caplog.text
         whose(service)
-        assert hosting(service)._retention() == DAY
+        assert hosting(service).retention() == DAY
 
 
 @pytest.mark.parametrize(

@@ -36,9 +36,10 @@ from dengine_sm import (
     query,
     task,
 )
-from dengine_sm._connect import connection, metrics
+from dengine_sm._connect import connection
 from dengine_sm.application import cancel_task, current_task, pending_tasks
 from dengine_sm.application._containers.layout import TASK_TRACE
+from dengine_sm.application._hosted.connect import query_metrics
 from dengine_sm.application._model import spans as own_spans
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.client import BlockingClient, Client
@@ -104,10 +105,12 @@ class Stall(Machine):
 @pytest.fixture(autouse=True)
 def patient_scrapes(monkeypatch):
     """Give scrapes and reports the connection's timeout; a late report would lose its counts."""
-    call = metrics.call_service
+    call = query_metrics.call_service
     monkeypatch.setattr(connection, "_PROBE_S", float("inf"))
     monkeypatch.setattr(
-        metrics, "call_service", lambda *args, timeout_s=None, **options: call(*args, **options)
+        query_metrics,
+        "call_service",
+        lambda *args, timeout_s=None, **options: call(*args, **options),
     )
 
 

@@ -69,7 +69,7 @@ def rounds() -> Iterator[None]:
 
 
 class Rehearsal:
-    """The deploy of one program, on a state that moves on; for any thread."""
+    """A dry run of one program's deploy, kept current while the state changes; for any thread."""
 
     def __init__(self, newest: MachineClass, limits: Limits) -> None:
         self._newest, self._limits = newest, limits

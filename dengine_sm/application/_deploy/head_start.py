@@ -1,4 +1,4 @@
-"""What a process works out for its node while another process still serves the commands."""
+"""A head start: the work that a process does for its node while another one still serves."""
 
 from __future__ import annotations
 

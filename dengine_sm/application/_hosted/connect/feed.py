@@ -21,12 +21,13 @@ from typing import Any
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.command_socket import Answer, CommandServer
 from dengine_sm.application._hosted.connect.key_rows import KeyRows
-from dengine_sm.application._internal import complete_rows
+from dengine_sm.application._runtime.state import complete_rows
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.entries import EntryBlock
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node import Node
 from dengine_sm.node._core import NodeCore
+from dengine_sm.node._internal import core_of
 from dengine_sm.node._outage import CutOffError
 
 WAIT_S = 1.0
@@ -131,9 +132,11 @@ class Feed:
 class FeedServer(CommandServer):
     """The host's end of one reader's connection."""
 
-    def __init__(self, node: Node, transports: set[asyncio.Transport], feed: Feed) -> None:
+    def __init__(
+        self, node: Node, transports: set[asyncio.Transport], recent: RecentEntries
+    ) -> None:
         super().__init__(node, transports)
-        self._feed, self._parts = feed, deque[bytes]()
+        self._feed, self._parts = Feed(core_of(node), recent), deque[bytes]()
 
     def _run(self, command: bytes) -> None:
         try:

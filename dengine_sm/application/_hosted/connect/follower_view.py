@@ -9,7 +9,10 @@ from pathlib import Path
 from typing import Protocol
 
 from dengine_sm.application import Machine
-from dengine_sm.application._internal import Changes, Limits, PatchedView, ReadableState, effects
+from dengine_sm.application._containers.containers import Changes
+from dengine_sm.application._model.binding import Limits
+from dengine_sm.application._runtime import effects
+from dengine_sm.application._runtime.queries import PatchedView, ReadableState
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError

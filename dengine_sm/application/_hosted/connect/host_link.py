@@ -7,18 +7,16 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm._connect.host import Hosting
 from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError
 from dengine_sm.application._hosted.connect.feed import WAIT_S, Request
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log.contract import PurgedError
-
-if TYPE_CHECKING:
-    from dengine_sm._connect.host import Hosting
 
 _PAUSE_S = 0.02
 

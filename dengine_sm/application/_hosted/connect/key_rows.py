@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping
 
-from dengine_sm.application._internal import layout
+from dengine_sm.application._containers import layout
 
 _PREFIX_AT = 24
 """A container's header has three numbers, and then the prefix of its rows."""

@@ -23,13 +23,14 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._connect.causes import add_cause
+from dengine_sm._connect.host import Hosting
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Machine
@@ -40,7 +41,7 @@ from dengine_sm.application._hosted.connect.log_follower import LogFollower
 from dengine_sm.application._hosted.connect.readonly_rows import RevokedError, open_readonly
 from dengine_sm.application._hosted.connect.replica import HostReplica, PastReplica, Replica
 from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
-from dengine_sm.application._internal import ReadableState
+from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.contract import LogId
 from dengine_sm.errors import (
@@ -59,9 +60,6 @@ from dengine_sm.node._directory import stored_by
 from dengine_sm.node._internal import machine_of
 from dengine_sm.node._process_notes import ReplicaWarning
 from dengine_sm.node._reads import contained
-
-if TYPE_CHECKING:
-    from dengine_sm._connect.host import Hosting
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._hosted.connect.replica import replayed
-from dengine_sm.application._internal import ReadableState
+from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ClientError, CommitLogError, ConfigError, DataLossError
 from dengine_sm.log import _header

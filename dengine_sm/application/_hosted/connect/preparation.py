@@ -15,30 +15,25 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import cast
 
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 from dengine_sm._base.threads import in_daemon
+from dengine_sm._connect.host import Hosting
 from dengine_sm._loader.load import ON
-from dengine_sm.application import Machine
+from dengine_sm.application import Application, Machine
+from dengine_sm.application._deploy.dry_run import rounds
+from dengine_sm.application._deploy.head_start import HeadStart
+from dengine_sm.application._deploy.progress import SHOW_S, CheckProgress
 from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.application._hosted.connect.local_reads import LocalReader
-from dengine_sm.application._internal import (
-    SHOW_S,
-    CheckProgress,
-    HeadStart,
-    Limits,
-    ReadableState,
-    rounds,
-)
+from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.errors import ClientError, DEngineError
+from dengine_sm.node import NodeBuilder
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._process_notes import CheckNote
-
-if TYPE_CHECKING:
-    from dengine_sm._connect.host import Hosting
 
 _FOLLOW_S, _SILENT_S = 0.1, 5.0
 _ANSWER_S = 60.0
@@ -48,15 +43,16 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class Preparation:
-    """The preparation of one takeover. It holds the lock from `begin` until `end`.
+    """The `DeployCheck` of one takeover. It holds the lock from `begin` until `end`.
 
     Args:
         machine: the class of this process.
         hosting: of this process.
+        local: the connection's reader, if it has one.
     """
 
-    def __init__(self, machine: type[Machine], hosting: Hosting) -> None:
-        self._machine, self._hosting = machine, hosting
+    def __init__(self, machine: type[Machine], hosting: Hosting, local: LocalReader | None) -> None:
+        self._machine, self._hosting, self._local = machine, hosting, local
         self._path = hosting.directory.socket.parent / "preparing"
         self._lock: io.FileIO | None = None
         self._reader: LocalReader | None = None
@@ -65,14 +61,9 @@ class Preparation:
         self._head_start: HeadStart | None = None
         self._progress = CheckProgress()
         self._has_ended = self._is_scanning = False
-        self.refusal: Exception | None = None
+        self._refusal: Exception | None = None
         """Why the code cannot be deployed."""
         self.is_done = False
-
-    @property
-    def is_running(self) -> bool:
-        """Whether this process is reading the state or checking it."""
-        return self._task is not None and not self.is_done
 
     @property
     def has_plugin_open(self) -> bool:
@@ -107,15 +98,21 @@ class Preparation:
         # The connection's reader may wait for a host, but not while it scans the rows.
         return not self.is_done and (self._reader is not None or self._is_scanning)
 
-    def begin(self, limits: Callable[[], Limits], on_done: Callable[[], None]) -> None:
-        """Begin in the background, unless that has happened, or it is another process's turn."""
+    def begin(
+        self, builder: Callable[[], NodeBuilder], on_done: Callable[[Exception | None], None]
+    ) -> bool:
+        """Begin in the background, unless it has begun; False if it is another process's turn."""
         if self._task is None and self._take_turn():
-            self._task = asyncio.create_task(self._run(limits, on_done))
+            self._task = asyncio.create_task(self._run(builder, on_done))
+        return self._task is not None
 
-    async def _run(self, limits: Callable[[], Limits], on_done: Callable[[], None]) -> None:
+    async def _run(
+        self, builder: Callable[[], NodeBuilder], on_done: Callable[[Exception | None], None]
+    ) -> None:
         directory, note = self._hosting.directory, CheckNote(self._hosting.directory.path)
         try:
-            head_start = HeadStart(self._machine, limits())
+            sample = cast("Application", builder().source().sample())
+            head_start = HeadStart(self._machine, sample.state.limits)
             reader = self._choose_reader()
             work = in_daemon(lambda: self._check(reader, head_start), "dengine-sm-deploy")
             try:
@@ -133,13 +130,13 @@ class Preparation:
         finally:
             note.clear()
         self.is_done, self._reader = True, None
-        on_done()
+        on_done(self._refusal)
 
     def _choose_reader(self) -> LocalReader:
         """Share the connection's reader if that is on the node's files, or else make one."""
         hosting = self._hosting
-        if hosting.reader is not None and hosting.reader.shared is not None:
-            return hosting.reader
+        if self._local is not None and self._local.shared is not None:
+            return self._local
         self._reader = LocalReader(
             self._machine,
             hosting.directory,
@@ -157,18 +154,18 @@ class Preparation:
                 return
             following.start()
             try:
-                head_start.check(copy, self._hosting.declarations(), self._report)
+                head_start.check(copy, self._hosting.membership.declarations(), self._report)
                 self._head_start = head_start
             except (SchemaError, ConversionFailed) as exc:
-                self.refusal = exc
+                self._refusal = exc
             finally:
                 self._is_scanning = False
 
-        following, is_own = _Following(reader), reader is not self._hosting.reader
+        following, is_own = _Following(reader), reader is not self._local
         try:
             for _ in rounds():
                 reader.run(check, since_s=time.monotonic())
-                if self.refusal is not None or self._has_ended:
+                if self._refusal is not None or self._has_ended:
                     return
         finally:
             self._stop_following()
@@ -191,7 +188,7 @@ class Preparation:
         """Return the result, unless another directory has taken the place of this one."""
         with suppress(OSError):
             if self._lock and os.path.samestat(os.fstat(self._lock.fileno()), self._path.stat()):
-                return None if self.refusal else self._head_start
+                return None if self._refusal else self._head_start
         return None
 
     def end(self) -> None:

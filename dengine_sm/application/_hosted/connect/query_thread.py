@@ -14,10 +14,8 @@ from contextvars import copy_context
 
 from dengine_sm._base.forks import uninherited
 from dengine_sm._base.greenlets import is_patched
+from dengine_sm._connect.command_socket import CHUNK_BYTES, NO_SIGNAL
 
-NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
-"""Suppresses SIGPIPE, in case the program dies of it. Not every platform has this flag."""
-CHUNK_BYTES = 1 << 16
 _IDLE_S = 0.5
 _MOST_THREADS = 16
 """Of the process; further connections stay with the event loop."""

@@ -13,11 +13,11 @@ from typing import Any, cast
 import attrs
 
 from dengine_sm._base.clock import ManualClock
-from dengine_sm._connect.connection import AsyncConnection, Connection
 from dengine_sm._connect.custom_connection import AsyncCustomConnection, CustomConnection
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory, resolve
-from dengine_sm.application._internal import TaskRunner
+from dengine_sm.application._hosted.connect.connection import AsyncConnection, Connection
+from dengine_sm.application._tasks.scheduler import TaskRunner
 from dengine_sm.errors import ConfigError
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, task_runner_of

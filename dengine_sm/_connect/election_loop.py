@@ -1,0 +1,260 @@
+"""Hosts the node of a directory, or stands by and takes over when the host has gone.
+
+The directory's lock decides. Each standby stays connected to the host's `peers` socket, and tries
+to take the lock when that connection ends.
+
+Only the lock keeps two nodes apart. The messages decide who tries first, so a lost one costs time
+and never data: if older code wins the lock, the newer process meets it and asks again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+from contextlib import AsyncExitStack
+
+from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.retries import sleep
+from dengine_sm._base.signatures import attribute
+from dengine_sm._connect.election import Action, Failed, Happened, HostMet, SuccessorAnnounced
+from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
+from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.host_part import HostPart
+from dengine_sm._connect.peers import receive, send
+from dengine_sm._connect.processes import LiveProcesses
+from dengine_sm._connect.serving import NodeRunner
+from dengine_sm._connect.start_failures import StartFailures
+from dengine_sm._history.shared_log import unopened_log
+from dengine_sm.errors import ConfigError, StorageLockedError, UpgradeRequiredError
+from dengine_sm.log._header import own_log_hint
+from dengine_sm.node._internal import core_of
+
+_RETRY_MS, _TURN_MS = 50, 250
+_PAUSES_MS = {Action.COMPETE: 0, Action.DEFER: 500, Action.DEFER_LONGER: 1000}
+_AFTER_FAILURE_MS = _CHECK_SOCKETS_MS = 1000
+
+logger = logging.getLogger("dengine_sm.connect")
+
+
+class ElectionLoop:
+    """Carries out the election's decisions for one process, in its background thread."""
+
+    def __init__(self, hosting: Hosting, part: HostPart) -> None:
+        self.hosting, self._part = hosting, part
+        self.failures, self._processes = StartFailures(hosting), LiveProcesses(hosting)
+        self._runner = NodeRunner(hosting, part, self._processes)
+        self._is_outdated = False
+        """Whether the last host had a higher version, which its start has deployed."""
+        self._is_closing = False
+        self._attempt: asyncio.Task[None] | None = None
+        """The current attempt, which lasts for as long as this process hosts or stands by."""
+        self._due_ms = -math.inf
+        """When `step` has work again."""
+        self._rescheduled = asyncio.Event()
+
+    async def run(self) -> None:
+        """Host or stand by, until `close`."""
+        try:
+            if self.hosting.directory.host:
+                self.hosting.note_command()
+            while not self._is_closing:
+                pause_s = self.step()
+                self._rescheduled.clear()
+                await sleep(pause_s, self._rescheduled)
+        finally:
+            self.close()  # after a cancellation too, the attempt has to end
+            try:
+                if self._attempt is not None:
+                    await self._attempt
+            finally:
+                self.hosting.end_preparation()
+                self.hosting.membership.leave()
+
+    def close(self) -> None:
+        """Make `run` stop the node and return."""
+        self._is_closing = True
+        # This process may be in a pause, hosting or standing by: each line ends one of these waits.
+        self._rescheduled.set()
+        self.hosting.leave.set()
+        self.hosting.peers.hang_up()
+
+    def step(self) -> float:
+        """Do what is due: begin an attempt to stand by or to host, or check the host's sockets.
+
+        Returns:
+            The seconds until more is due; infinity while only an event can change that.
+        """
+        hosting = self.hosting
+        if not self._is_closing and hosting.clock.boot_ms() >= self._due_ms:
+            self._due_ms = math.inf
+            if self._attempt is None:
+                self._attempt = asyncio.create_task(self._compete())
+            elif hosting.node is not None:
+                self._check_sockets()
+            elif hosting.own.host is None:
+                hosting.peers.hang_up()  # to meet the host again
+        return max(0, self._due_ms - hosting.clock.boot_ms()) / 1000
+
+    def _schedule(self, delay_ms: int) -> None:
+        self._due_ms = self.hosting.clock.boot_ms() + delay_ms
+        self._rescheduled.set()
+
+    async def _compete(self) -> None:
+        """Make one attempt, and schedule the next one."""
+        hosting, pause_ms = self.hosting, _RETRY_MS
+        try:
+            # Standing by comes first: the kernel ends the connection even if the host is killed,
+            # so the lock is polled only while a host starts or stops.
+            if await self._stand_by() or await self._host():
+                pause_ms = _PAUSES_MS[hosting.report(Happened.NODE_FREE)]
+        except Exception as exc:
+            if isinstance(exc, StorageLockedError) or self.failures.excuse(exc):
+                hosting.obstacle = str(exc)
+            else:
+                pause_ms = self._fail(exc)
+        hosting.has_looked.set()
+        self._attempt = None
+        self._schedule(pause_ms)
+
+    def _fail(self, error: Exception) -> int:
+        """Let calls raise the error of a start; return the pause before the next attempt."""
+        hosting = self.hosting
+        if str(error) != str(hosting.own.failure):  # log each failure once, not each attempt
+            logger.error("%s: cannot host the node: %s", hosting.directory.path, error)
+        hosting.end_preparation()
+        hosting.report(Failed(error))
+        if is_lasting := self.failures.is_lasting(error):
+            self.failures.gave_up_ms = hosting.clock.boot_ms()
+        hosting.notify()
+        return _RETRY_MS if is_lasting else _AFTER_FAILURE_MS
+
+    # Another process is the host
+
+    async def _stand_by(self) -> bool:
+        """Return when the host has gone; False if there was none."""
+        hosting = self.hosting
+        if (connection := await hosting.peers.connect(hosting.directory.peers_socket)) is None:
+            return False
+        reader, writer = connection
+        hosting.has_looked.set()  # before the greeting: the host may be stopped, or busy
+        try:
+            # A `close` during the connect could not hang up on this writer yet.
+            if not self._is_closing and (host := await receive(reader)):
+                self._meet(host, writer)
+                # The successor's code decides whether this process lets it try the lock first.
+                while successor := await receive(reader):
+                    hosting.report(SuccessorAnnounced(successor))
+        finally:
+            hosting.met = None
+            hosting.report(Happened.HOST_LOST)
+            hosting.peers.disconnect(writer)
+        hosting.obstacle = "the host has stopped, and no process has taken over"
+        return True
+
+    def _meet(self, host: CodeFingerprint, writer: asyncio.StreamWriter) -> None:
+        hosting, directory, machine = self.hosting, self.hosting.directory, self.hosting.machine
+        if host.data_name != machine.data_name:
+            text = f"{directory.path}: holds {host.data_name}, not {machine.data_name}"
+            if (config := directory.config).log.url:
+                store = attribute(unopened_log(config, directory.path / "log")[0], "store")
+                text += f". To give it a log of its own, {own_log_hint(store)}"
+            raise ConfigError(text)
+        hosting.membership.enter()
+        self._runner.note_data()
+        self._processes.keeps_node_until_ms = -math.inf
+        hosting.unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
+        self._is_outdated = machine.deploys_at_start and host.version > machine.version
+        hosting.met, action = host, hosting.report(HostMet(host))
+        if action is not Action.CHALLENGE:
+            hosting.end_preparation()
+        if action is Action.FOLLOW:
+            hosting.offer_retention()
+            if hosting.forwards_queries:  # a watch, or a query under way, moves here unasked
+                hosting.report(Happened.HOST_ANSWERS)
+            hosting.notify()
+        else:
+            hosting.obstacle = "the host runs older code, and has not stepped down"
+        if action is Action.CHALLENGE:
+            if self._is_prepared(host):
+                send(writer, hosting.own.code)
+        elif action is Action.HOLD_CALLS and not host.has_commanded:
+            self._schedule(_AFTER_FAILURE_MS)  # its first command may make its code the newer one
+
+    def _is_prepared(self, host: CodeFingerprint) -> bool:
+        """Tell whether to challenge now; otherwise this process meets the host again later."""
+        hosting = self.hosting
+        if hosting.preparation is None and hosting.own.code.has_other_schema(host):
+            hosting.preparation = self._part.deploy_check()
+        if hosting.preparation is None or hosting.preparation.is_done:
+            return True
+        if hosting.preparation.begin(self._runner.builder, self._on_prepared):
+            hosting.obstacle = "this process checks its deploy, while the earlier code serves"
+        else:
+            hosting.obstacle = "another process checks a deploy, while the earlier code serves"
+            self._schedule(_TURN_MS)
+        return False
+
+    def _on_prepared(self, refusal: Exception | None) -> None:
+        if refusal is not None:
+            self._fail(refusal)
+        self.hosting.peers.hang_up()
+
+    # This process is the host
+
+    def _may_start(self) -> bool:
+        hosting, path = self.hosting, self.hosting.directory.path
+        if hosting.own.is_client:
+            hosting.obstacle = f"no service runs on {path}, and host=False starts none"
+            return False
+        if self.failures.gave_up_ms is not None and hosting.own.failure:
+            return False
+        if self._is_outdated and hosting.membership.has_higher_version():
+            hosting.obstacle = "a process with a higher version has not taken over yet"
+            return False
+        self.failures.gave_up_ms = None
+        if not hosting.own.may_host:
+            hosting.obstacle = (
+                "no process hosts the node, and this one cannot: it was forked while its parent "
+                "had the storage open. Close the connection before forking"
+            )
+            return False
+        return not (hosting.preparation and hosting.preparation.is_worth_waiting_for())
+
+    async def _host(self) -> bool:
+        """Return when the node has stopped; False if this process must not start it."""
+        if not self._may_start():
+            return False
+        hosting = self.hosting
+        async with AsyncExitStack() as stack:
+            node = await self._runner.start(stack)
+            if not hosting.leave.is_set():
+                hosting.node, self.failures.cache_faults = node, 0
+                self._schedule(_CHECK_SOCKETS_MS)
+                hosting.report(Happened.NODE_SERVING)
+                hosting.offer_retention()
+                logger.info("%s: process %d hosts the node", hosting.directory.path, os.getpid())
+                hosting.notify()
+            ends = [asyncio.create_task(one) for one in (hosting.leave.wait(), node.wait_stopped())]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            # Before the node stops: new calls wait for the next host instead of failing here.
+            hosting.node = None
+            hosting.obstacle = "the node has stopped, and no process has taken over"
+            await cancel_all(ends)  # the node logs its failure
+        # Clear it only now, because a second successor may have asked while the node stopped.
+        if not self._is_closing:
+            hosting.leave.clear()
+        # No restart: code that can read the newer version would roll it back.
+        if isinstance(failure := core_of(node).failure, UpgradeRequiredError):
+            raise failure
+        return True
+
+    def _check_sockets(self) -> None:
+        """Stop the node if no other process can reach it; a new start makes new sockets."""
+        if self._runner.has_own_sockets():
+            self._schedule(_CHECK_SOCKETS_MS)
+            return
+        text = "%s: its sockets were replaced; the node starts again"
+        logger.warning(text, self.hosting.directory.path)
+        self.hosting.leave.set()

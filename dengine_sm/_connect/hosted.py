@@ -1,0 +1,55 @@
+"""What `connect` asks of the machine that it was given."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Protocol
+
+import attrs
+
+if TYPE_CHECKING:
+    from dengine_sm._connect.dispatcher import Dispatcher
+    from dengine_sm._connect.fingerprint import Description
+    from dengine_sm._connect.host import Hosting
+    from dengine_sm._connect.target import Directory
+    from dengine_sm.application._hosted.connect.local_reads import LocalReader
+    from dengine_sm.client import Client
+
+
+@attrs.frozen
+class Settings:
+    """The checked arguments of `connect`."""
+
+    directory: Directory | None
+    """None for servers."""
+    new_client: Callable[[], Client]
+    """Returns a client of the servers, or of the directory's host."""
+    timeout_s: float
+    probe_s: float
+    """How long a scrape or a health check waits for the node."""
+    local_queries: bool | None
+    is_readonly: bool
+    max_staleness_s: float
+
+
+class Hosted(Protocol):
+    """A machine for `connect`: what `__hosted__` of its class returns, or a `CustomMachine`.
+
+    Two of them are equal if they have the same class and options.
+    """
+
+    def describe(self) -> Description:
+        """Return what the election compares with other processes."""
+
+    def connection(self, settings: Settings, *, is_async: bool) -> object:
+        """Return what `connect` or `connect_async` returns."""
+
+    def reader(
+        self, settings: Settings, directory: Directory, hosting: Hosting | None, may_share: bool
+    ) -> LocalReader | None:
+        """Return what runs queries in the caller's thread; None if the node answers them all."""
+
+    def dispatcher(
+        self, client: Client, hosting: Hosting | None, local: LocalReader | None
+    ) -> Dispatcher:
+        """Start the background thread of a connection; `hosting` is None for servers."""

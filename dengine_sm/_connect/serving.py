@@ -1,0 +1,220 @@
+"""Starts and stops the node of the hosting process, together with its servers and sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+import attrs
+
+from dengine_sm._base.signatures import offered
+from dengine_sm._connect.command_socket import MOST_BYTES
+from dengine_sm._connect.election import Happened
+from dengine_sm._connect.fingerprint import CodeFingerprint
+from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.host_part import HostPart
+from dengine_sm._connect.processes import LiveProcesses
+from dengine_sm._connect.shared_retention import SharedRetention
+from dengine_sm._connect.start_failures import not_deployed
+from dengine_sm._locations.log_urls import is_cache
+from dengine_sm.config import ServerSection
+from dengine_sm.errors import DataLossError
+from dengine_sm.files import storage_errors
+from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._optional import SupportsStoredRetention
+from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._internal import build_as, core_of
+from dengine_sm.node._log_identity import replaced_log
+from dengine_sm.node._role import HeadStart, Role
+from dengine_sm.rpc._listener import Listener
+from dengine_sm.server import Access, NodeServer
+from dengine_sm.server._server import configured_server
+
+_RETURN_MS = 3000
+"""The time that a displaced host of 0.2.0 has to come back as a standby."""
+
+logger = logging.getLogger("dengine_sm.connect")
+
+
+class _OwnerAccess(Access):
+    """Asks for no login: a process that reaches the private socket could also open the files."""
+
+    def needs_login(self) -> bool:
+        return False
+
+
+def private_server(node: Node, socket: Path) -> NodeServer:
+    """Return a server for the processes of the user who owns the socket's directory."""
+    return NodeServer(
+        node,
+        listen=f"unix:{socket}",
+        max_request_bytes=MOST_BYTES,
+        max_answer_bytes=MOST_BYTES,
+        access=_OwnerAccess(ServerSection(), node),
+    )
+
+
+class NodeRunner:
+    """Runs a new node each time that this process becomes the host."""
+
+    def __init__(self, hosting: Hosting, part: HostPart, processes: LiveProcesses) -> None:
+        self._hosting, self._part, self._processes = hosting, part, processes
+        self._directory = hosting.directory
+        self._had_data = False
+        """Whether the directory has had data. If it is empty later, no new node may begin there."""
+        self._known_log = ""
+        """The identity of the log at the URL, which this process remembers in place of a disk."""
+        self._sockets: dict[Path, tuple[int, int] | None] = {}
+        """The socket files of the running node, as it has made them."""
+
+    def note_data(self) -> None:
+        """Remember which data a node has served, in this process or in another."""
+        if not is_cache(self._directory.config):
+            self._had_data = True
+        elif found := LocalMetadata(self._directory.path / "log").identity:
+            if self._known_log not in ("", found):
+                raise replaced_log()
+            self._known_log = found
+
+    def builder(self) -> NodeBuilder:
+        """Return the builder of the node; raise `DataLossError` if its data has vanished."""
+        directory = self._directory
+        if self._had_data and DataDirectory(directory.path).is_empty():
+            raise DataLossError(
+                f"{directory.path}: was deleted or emptied while this process had it open; "
+                "put the data back, or start the process again to begin with none",
+                path=directory.path,
+            )
+        return self._part.builder(directory).clock(directory.clock)
+
+    def has_own_sockets(self) -> bool:
+        """Tell whether other processes can still reach the running node."""
+        return all(made and made == _identity(path) for path, made in self._sockets.items())
+
+    async def start(self, stack: AsyncExitStack) -> Node:
+        """Start a node and serve it, until the stack unwinds."""
+        hosting, directory = self._hosting, self._directory
+        sockets = self._part.sockets(directory)
+        role = Role(
+            is_visitor=directory.is_visitor,
+            processes=self._processes,
+            history=hosting.retention,
+            keep_history=directory.store_history,
+            known_log=self._known_log,
+            head_start=self._head_start,
+            on_applied=sockets.on_applied,
+        )
+        node, servers = build_as(role, self.builder()), list[NodeServer]()
+        # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
+        # still makes them ours, stop the node, hang up.
+        stack.callback(hosting.peers.hang_up)  # last: the standbys find the lock free
+        transports = set[asyncio.Transport]()
+        stack.callback(_close_all, transports)
+        stack.push_async_callback(self._stop, node, servers)
+        await self._start_node(node)
+        if hosting.leave.is_set():  # it gives way, and must answer no call
+            return node
+        protocols: dict[Path, Callable[[], asyncio.Protocol]] = {
+            path: partial(server, node, transports) for path, server in sockets.servers.items()
+        }
+        # Peers last: a standby that is greeted sends calls at once.
+        protocols[directory.peers_socket] = partial(
+            hosting.peers.accept, self._greeting, self._on_challenge
+        )
+        with storage_errors(directory.socket.parent, "create a socket"):
+            await self._listen(node, servers, protocols, stack)
+        return node
+
+    async def _start_node(self, node: Node) -> None:
+        hosting = self._hosting
+        # Set this before the start, because another thread may fork while the storage opens.
+        hosting.node_has_plugin = self._part.has_plugin(core_of(node).source)
+        hosting.report(Happened.NODE_STARTING)
+        try:
+            await node.start()
+        finally:
+            hosting.report(Happened.NODE_START_ENDED)
+        versions = core_of(node).manager.versions
+        if self._directory.is_visitor and versions is not None and not versions.is_own:
+            raise not_deployed(versions.own, versions.current)
+        self.note_data()
+        returned_ms = hosting.clock.boot_ms() + _RETURN_MS
+        hosting.unlisted_until_ms = min(hosting.unlisted_until_ms, returned_ms)
+
+    def _head_start(self) -> HeadStart | None:
+        """Return what the preparation has worked out, or else what a local query has."""
+        preparation = self._hosting.preparation
+        prepared = preparation.head_start() if preparation else None
+        self._hosting.end_preparation()
+        return prepared or self._part.head_start()
+
+    async def _listen(
+        self,
+        node: Node,
+        servers: list[NodeServer],
+        protocols: dict[Path, Callable[[], asyncio.Protocol]],
+        stack: AsyncExitStack,
+    ) -> None:
+        directory, membership = self._directory, self._hosting.membership
+        directory.socket.parent.mkdir(mode=0o700, exist_ok=True)
+        directory.socket.parent.chmod(0o700)
+        membership.enter()
+        membership.count()  # removes the files of dead processes
+        log = offered(core_of(node).log, SupportsStoredRetention)
+        if log is not None and is_cache(node.config):
+            await stack.enter_async_context(SharedRetention(directory, log))
+        # The node holds the lock now, so any socket file is that of a dead host.
+        for socket in (paths := (directory.socket, *protocols)):
+            socket.unlink(missing_ok=True)
+            stack.callback(_remove_while_running, node, socket.unlink)
+        private, is_public = private_server(node, directory.socket), node.config.server.enabled
+        for server in [private, configured_server(node)] if is_public else [private]:
+            await server.start()
+            servers.append(server)
+        if not is_public:
+            node.announce("")  # other computers cannot reach the private socket
+        for socket, protocol in protocols.items():
+            listener = Listener(protocol, None, 0)
+            stack.callback(listener.close)
+            listener.listen_unix(str(socket))
+        self._sockets = {path: _identity(path) for path in paths}
+
+    async def _stop(self, node: Node, servers: list[NodeServer]) -> None:
+        # Both stop together: the port must be free before the lock is, and the servers' watches
+        # end only when the node stops.
+        await asyncio.gather(*(server.stop(grace_s=0.5) for server in servers), node.stop())
+        self._hosting.node_has_plugin = False
+
+    def _greeting(self) -> CodeFingerprint | None:
+        # A standby may be accepted just before the node stops, and after the host has hung up.
+        if (node := self._hosting.node) is None:
+            return None
+        return attrs.evolve(self._hosting.own.code, is_deployed=self._part.is_deployed(node))
+
+    def _on_challenge(self) -> None:
+        logger.info("%s: a process with newer code takes over", self._directory.path)
+        self._hosting.report(Happened.CHALLENGED)
+
+
+def _identity(socket: Path) -> tuple[int, int] | None:
+    with suppress(OSError):
+        found = socket.stat()
+        return found.st_ino, found.st_ctime_ns  # inode numbers are reused
+    return None
+
+
+def _close_all(transports: set[asyncio.Transport]) -> None:
+    for transport in [*transports]:
+        transport.close()
+
+
+def _remove_while_running(node: Node, remove: Callable[[], None]) -> None:
+    """Leave the file after a failure has released the lock: it may be that of the next host."""
+    if node.status().running:
+        with suppress(OSError):
+            remove()

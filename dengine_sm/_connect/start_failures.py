@@ -1,0 +1,79 @@
+"""Decides whether a process tries again after its node has failed to start."""
+
+from __future__ import annotations
+
+import os
+
+from dengine_sm._connect.host import Hosting
+from dengine_sm._locations.log_urls import is_cache
+from dengine_sm._rejected import Rejected
+from dengine_sm.errors import (
+    ConfigError,
+    DEngineError,
+    PluginError,
+    QueryError,
+    SnapshotError,
+    StateDivergenceError,
+    StorageError,
+    StorageFormatError,
+    UpgradeRequiredError,
+)
+
+_AFTER_LASTING_MS = 10_000
+"""After a lasting failure, only a call that comes so much later causes another start."""
+_CACHE_FAULTS = 3
+"""So many starts in a row may fail on the files of a cache before a call hears of it."""
+
+
+class StartFailures:
+    """The failed starts of one process. A failure is lasting if each replay would fail alike."""
+
+    def __init__(self, hosting: Hosting) -> None:
+        self._hosting = hosting
+        self.gave_up_ms: int | None = None
+        """When a start had a lasting failure, until a call asks for another one."""
+        self.cache_faults = 0
+
+    def excuse(self, error: Exception) -> bool:
+        """Count a failure that a deleted cache may have caused; False if calls must raise it."""
+        is_excused = self.cache_faults < _CACHE_FAULTS and self._may_be_wiped(error)
+        self.cache_faults += is_excused
+        return is_excused
+
+    def _may_be_wiped(self, error: Exception) -> bool:
+        directory = self._hosting.directory
+        if not is_cache(directory.config) or isinstance(error, StorageFormatError):
+            return False
+        is_of_files = isinstance(error, StorageError | SnapshotError | OSError)
+        return is_of_files or not os.path.exists(directory.path / "LOCK")
+
+    def is_lasting(self, error: Exception) -> bool:
+        """Tell whether the machine's code has failed in a start that runs it on the log."""
+        return self._hosting.machine.deploys_at_start and (
+            isinstance(error, PluginError | StorageFormatError | StateDivergenceError)
+            or is_machines_own(error)
+        )
+
+    def lasting_failure(self) -> Exception | None:
+        """Return such a failure to a call. Its cause may pass, so calls have the start retried."""
+        error, clock = self._hosting.own.failure, self._hosting.clock
+        if error is None or not self.is_lasting(error):
+            return None
+        since_ms = self.gave_up_ms
+        is_due = since_ms is not None and clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
+        if is_due and not isinstance(error, UpgradeRequiredError):
+            self.gave_up_ms = None
+        return error
+
+
+def is_machines_own(error: Exception) -> bool:
+    """Tell whether a failed start has passed on what a state machine raised."""
+    return isinstance(error, Rejected | QueryError) or not isinstance(error, DEngineError)
+
+
+def not_deployed(own: str, deployed: str) -> ConfigError:
+    """Return the error of a process with `host=False` whose version the service does not have."""
+    return ConfigError(
+        f"the service runs {deployed!r}, and could misread a command of {own!r}; deploy that "
+        "version first, since host=False deploys nothing"
+    )

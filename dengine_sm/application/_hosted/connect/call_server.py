@@ -1,0 +1,92 @@
+"""The host's end of the command socket, for the commands and queries of a `Machine`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from dengine_sm._connect.command_socket import (
+    MOST_BYTES,
+    QUERY_BIT,
+    SIZE,
+    Answer,
+    CommandServer,
+    framed,
+)
+from dengine_sm.application._hosted.connect.query_thread import QueryThread
+from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError
+from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
+from dengine_sm.server._calls import run_query
+
+
+class CallServer(CommandServer):
+    """Runs the calls of one connection."""
+
+    def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
+        super().__init__(node, transports)
+        self._query: asyncio.Task[None] | None = None
+        self._thread: QueryThread | None = None
+        self._has_commands = False
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        if self._query is not None:  # its caller has given up
+            self._query.cancel()
+        if self._thread is not None:
+            self._thread.hang_up()
+
+    def _ask(self, query: bytes) -> None:
+        self._query = asyncio.create_task(self._run_query(query))
+
+    async def _run_query(self, query: bytes) -> None:
+        result = None
+        try:
+            with suppress(Exception):
+                result = await run_query(self._node, query)
+        finally:
+            self._query = None
+            self._write(*_answer_for(result))
+        # A command would have to wait for the thread to hand the connection back.
+        if result is not None and not self._has_commands and core_of(self._node).reads.is_current():
+            self._thread = QueryThread(self._transport, self._answer_here, self.data_received)
+            self._thread.start()
+
+    def _answer_here(self, data: bytes) -> bytes | None:
+        """Answer one whole query in this thread, unless it has to wait for the node."""
+        query, reads, result = data[SIZE.size :], core_of(self._node).reads, None
+        if data[: SIZE.size] != SIZE.pack(len(query) | QUERY_BIT) or not reads.is_current():
+            return None
+
+        def read(can: Any) -> Any:
+            return can.machine.answer_query(query)
+
+        with suppress(Exception):
+            result = reads.query_here(read)
+        return framed(*_answer_for(result))
+
+    def _run(self, command: bytes) -> None:
+        self._has_commands = True
+        try:
+            self._node.submit(command).add_done_callback(self._answer)
+        except (TypeError, DEngineError):
+            self._write(Answer.NOT_RUN)
+
+    def _answer(self, done: asyncio.Future[ApplyResult]) -> None:
+        try:
+            result = done.result()
+        except (NotRunningError, CommitLogError):
+            self._write(Answer.NOT_RUN)
+        except (Exception, asyncio.CancelledError) as exc:
+            self._write(Answer.UNKNOWN, str(exc).encode(errors="replace"))
+        else:
+            self._write(Answer.APPLIED if result.succeeded else Answer.REJECTED, result.value)
+
+
+def _answer_for(result: ApplyResult | None) -> tuple[Answer, bytes | None]:
+    # The caller repeats a query without a result over gRPC, which has the errors' codes.
+    if result is None or len(result.value or b"") >= MOST_BYTES:
+        return Answer.NOT_RUN, None
+    return Answer.APPLIED if result.succeeded else Answer.REJECTED, result.value

@@ -1,0 +1,67 @@
+"""How a process hosts the node of a `Machine`."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import attrs
+
+from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.host_part import Sockets
+from dengine_sm._connect.target import Directory
+from dengine_sm._loader.load import ON
+from dengine_sm._loader.source import MachineSource
+from dengine_sm.application import Machine
+from dengine_sm.application._deploy.head_start import HeadStart
+from dengine_sm.application._hosted.connect.call_server import CallServer
+from dengine_sm.application._hosted.connect.feed import FeedServer, RecentEntries
+from dengine_sm.application._hosted.connect.local_reads import LocalReader
+from dengine_sm.application._hosted.connect.preparation import Preparation
+from dengine_sm.config import StateMachineSection
+from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._directory import stored_by
+from dengine_sm.node._internal import machine_of
+
+
+@attrs.frozen
+class MachineHostPart:
+    """The `HostPart` of one open connection."""
+
+    _machine: type[Machine]
+    _hosting: Hosting
+    _reader: LocalReader | None
+    """Runs the local queries of that connection."""
+
+    def builder(self, directory: Directory) -> NodeBuilder:
+        """Return the builder of its node; without a configuration, the backend stays the same."""
+        config = directory.config
+        if not directory.is_configured:
+            storage = stored_by(directory.path).partition(ON)[2]
+            config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
+        return NodeBuilder(config).state_machine(self._machine)
+
+    def sockets(self, directory: Directory) -> Sockets:
+        """Return the command socket, and a feed unless other processes can read the log's files."""
+        if directory.has_own_log:
+            return Sockets({directory.command_socket: CallServer})
+        feed = partial(FeedServer, recent=(recent := RecentEntries()))
+        return Sockets(
+            {directory.command_socket: CallServer, directory.feed_socket: feed}, recent.keep
+        )
+
+    def has_plugin(self, source: MachineSource) -> bool:
+        """Tell whether a storage plugin keeps the rows."""
+        return ON in source.name
+
+    def is_deployed(self, node: Node) -> bool:
+        """Tell whether this process's schema has taken effect."""
+        return bool((machine := machine_of(node)) and machine.state.is_deployed)
+
+    def deploy_check(self) -> Preparation:
+        """Return a new check of its deploy."""
+        return Preparation(self._machine, self._hosting, self._reader)
+
+    def head_start(self) -> HeadStart | None:
+        """Return the check of the deploy that local queries have made, if any."""
+        state = self._reader.state if self._reader else None
+        return None if state is None else HeadStart.of_queries(state)

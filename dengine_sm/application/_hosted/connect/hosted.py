@@ -1,0 +1,86 @@
+"""A `Machine` class, as `connect` needs it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import attrs
+
+from dengine_sm._connect.fingerprint import Description
+from dengine_sm._connect.hosted import Settings
+from dengine_sm._connect.loaded_code import program_names
+from dengine_sm._connect.opener import Opener
+from dengine_sm._connect.target import Directory
+from dengine_sm.application import Machine
+from dengine_sm.application._hosted.connect.connection import AsyncConnection, Connection
+from dengine_sm.application._model import periodic
+from dengine_sm.application._model.migration import declarations_of
+from dengine_sm.application._model.schema_agreement import offer_of
+
+# Methods import the rest when a connection opens, so that a program's own import stays fast.
+if TYPE_CHECKING:
+    from dengine_sm._connect.dispatcher import Dispatcher
+    from dengine_sm._connect.host import Hosting
+    from dengine_sm.application._hosted.connect.local_reads import LocalReader
+    from dengine_sm.client import Client
+
+
+@attrs.frozen
+class HostedMachine:
+    """The `Hosted` of a `Machine` class."""
+
+    cls: type[Machine]
+
+    def describe(self) -> Description:
+        """Return what the election compares with other processes."""
+        cls = self.cls
+        return Description(
+            cls=cls,
+            data_name=cls.data_name,
+            version=cls.version,
+            schema=offer_of(cls)[cls.version].hex(),
+            defined_at=cls.defined_at,
+            deploys_at_start=False,
+            methods=cls.operations,
+            programs=program_names(cls),
+            schedules=periodic.declared_by(cls),
+            indexes=declarations_of(cls),
+            query_advice="; to run them here, connect with local_queries=True or readonly=True",
+        )
+
+    def connection(self, settings: Settings, *, is_async: bool) -> object:
+        """Return a connection whose calls are typed."""
+        kind = AsyncConnection if is_async else Connection
+        return kind(self.cls, Opener(self, settings), settings.timeout_s)
+
+    def reader(
+        self, settings: Settings, directory: Directory, hosting: Hosting | None, may_share: bool
+    ) -> LocalReader | None:
+        """Return what runs queries in the caller's thread; None if the node answers them all."""
+        from dengine_sm.application._hosted.connect.local_reads import LocalReader
+
+        if settings.local_queries is False:
+            return None
+        return LocalReader(
+            self.cls,
+            directory,
+            hosting,
+            is_forced=settings.is_readonly or bool(settings.local_queries),
+            may_share=may_share,
+            timeout_s=settings.timeout_s,
+            max_staleness_s=settings.max_staleness_s,
+        )
+
+    def dispatcher(
+        self, client: Client, hosting: Hosting | None, local: LocalReader | None
+    ) -> Dispatcher:
+        """Start the background thread of a connection."""
+        from dengine_sm._connect.election_loop import ElectionLoop
+        from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
+        from dengine_sm.application._hosted.connect.host_part import MachineHostPart
+        from dengine_sm.application._hosted.connect.router import MachineRouter
+
+        election = (
+            ElectionLoop(hosting, MachineHostPart(self.cls, hosting, local)) if hosting else None
+        )
+        return MachineDispatcher(MachineRouter(client, election), local)
