@@ -26,7 +26,6 @@ from dengine_sm.contract import ReadConsistency
 from dengine_sm.entries import EntryBlock
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node import Node
-from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._outage import CutOffError
 
@@ -74,14 +73,37 @@ class RecentEntries:
             self._size_bytes -= _size_of(blocks.popleft())
 
 
-class Feed:
-    """Answers the requests of readers."""
+class FeedServer(CommandServer):
+    """The host's end of one reader's connection."""
 
-    def __init__(self, core: NodeCore, recent: RecentEntries) -> None:
-        self._core, self._blocks = core, recent.blocks
+    def __init__(
+        self, node: Node, transports: set[asyncio.Transport], recent: RecentEntries
+    ) -> None:
+        super().__init__(node, transports)
+        self._core, self._blocks, self._parts = core_of(node), recent.blocks, deque[bytes]()
 
-    def begin(self, kind: int, number: float, parts: deque[bytes]) -> object:
-        """Return the value of an answer, or a future of it; `parts` belongs to the caller."""
+    def _run(self, command: bytes) -> None:
+        try:
+            kind, number = decode(command)
+            begun = self._begin(kind, number)
+        except Exception as exc:
+            return self._refuse(exc)
+        if isinstance(begun, asyncio.Future):
+            return begun.add_done_callback(lambda done: self._finish(done.result))
+        return self._finish(lambda: begun)
+
+    def _finish(self, value: Callable[[], object]) -> None:
+        try:
+            result, progress = value(), self._progress()
+        except (Exception, asyncio.CancelledError) as exc:
+            return self._refuse(exc)
+        return self._write(Answer.APPLIED, encode((progress.index, progress.base, result)))
+
+    def _refuse(self, error: BaseException) -> None:
+        self._write(Answer.UNKNOWN, (str(error) or "the node has stopped").encode(errors="replace"))
+
+    def _begin(self, kind: int, number: float) -> object:
+        """Return the value of an answer, or a future of it."""
         match Request(kind):
             case Request.BARRIER:
                 if outage := self._core.outage:
@@ -94,23 +116,23 @@ class Feed:
             case Request.ENTRIES:
                 return self._entries_after(int(number))
             case Request.ROWS:
-                return asyncio.create_task(self._copy(number, parts))
+                return asyncio.create_task(self._copy(number))
             case Request.PART:
-                return parts.popleft()
+                return self._parts.popleft()
 
-    def progress(self) -> Any:
+    def _progress(self) -> Any:
         """Return the `Progress` of the state that answers reads."""
         machine: Any = self._core.running().machine
         return machine.state.progress
 
     async def _wait_for_change(self, index: int) -> None:
-        if index == self.progress().index:
+        if index == self._progress().index:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_S):
                     await self._core.applier.wait_applied(index + 1)
 
     def _entries_after(self, index: int) -> list[Any] | None:
-        if index == (last := self.progress().index):
+        if index == (last := self._progress().index):
             return []
         blocks = [*takewhile(lambda one: one.last_id.index > index, reversed(self._blocks))][::-1]
         if not blocks or blocks[0].first_index > index + 1 or blocks[-1].last_id.index != last:
@@ -118,45 +140,14 @@ class Feed:
         blocks[0] = EntryBlock.of(blocks[0][index + 1 - blocks[0].first_index :])
         return [(one.first_index, one.term, one.times, one.payloads) for one in blocks]
 
-    async def _copy(self, max_bytes: float, parts: deque[bytes]) -> int | None:
+    async def _copy(self, max_bytes: float) -> int | None:
         # All at once: a view that stayed pinned for a suspended caller would keep the node from
         # stopping.
         copied = await self._core.reads.run(
             ReadConsistency.EVENTUAL, lambda can: _parts_of(can.machine, max_bytes), is_query=True
         )
-        parts.clear()
-        parts.extend(copied or ())
+        self._parts = deque(copied or ())
         return None if copied is None else len(copied)
-
-
-class FeedServer(CommandServer):
-    """The host's end of one reader's connection."""
-
-    def __init__(
-        self, node: Node, transports: set[asyncio.Transport], recent: RecentEntries
-    ) -> None:
-        super().__init__(node, transports)
-        self._feed, self._parts = Feed(core_of(node), recent), deque[bytes]()
-
-    def _run(self, command: bytes) -> None:
-        try:
-            kind, number = decode(command)
-            begun = self._feed.begin(kind, number, self._parts)
-        except Exception as exc:
-            return self._refuse(exc)
-        if isinstance(begun, asyncio.Future):
-            return begun.add_done_callback(lambda done: self._finish(done.result))
-        return self._finish(lambda: begun)
-
-    def _finish(self, value: Callable[[], object]) -> None:
-        try:
-            result, progress = value(), self._feed.progress()
-        except (Exception, asyncio.CancelledError) as exc:
-            return self._refuse(exc)
-        return self._write(Answer.APPLIED, encode((progress.index, progress.base, result)))
-
-    def _refuse(self, error: BaseException) -> None:
-        self._write(Answer.UNKNOWN, (str(error) or "the node has stopped").encode(errors="replace"))
 
 
 def _size_of(block: EntryBlock) -> int:
