@@ -6,6 +6,7 @@ import asyncio
 import json
 import multiprocessing
 import os
+import pickle
 import stat
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from support.polling import until
 from support.ports import reserved_ports
 from support.tickets import SoldOut, Tickets
 
+import dengine_sm
 from dengine_sm import (
     ClientError,
     CommandFailed,
@@ -456,3 +458,12 @@ async def test_a_node_refuses_a_forked_child(data: Path) -> None:
         await asyncio.to_thread(child.join)
 
         assert (child.exitcode, await node.query(Tickets.total)) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    "name", ["Connection", "AsyncConnection", "Keyed", "AsyncKeyed", "connect"]
+)
+def test_a_pickle_of_an_earlier_release_finds_its_class(name: str) -> None:
+    stored = f"cdengine_sm._connect.connection\n{name}\n.".encode()
+
+    assert pickle.loads(stored) is getattr(dengine_sm, name)

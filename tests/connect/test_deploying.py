@@ -297,7 +297,8 @@ def test_an_old_caller_catches_the_rejections_of_a_new_host(tmp_path, monkeypatc
     new, old = till(*edits), till()
     monkeypatch.setattr(old.Declined, "__module__", new.__name__)
     # In another process, the caller would not know the host's classes.
-    monkeypatch.setattr("dengine_sm.application.failures._REJECTIONS", {})
+    monkeypatch.setattr("dengine_sm._rejected.REJECTIONS", rejections := {})
+    monkeypatch.setattr("dengine_sm.application.failures.REJECTIONS", rejections)
     monkeypatch.setattr(Rejected, "kinds", {})
 
     with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as host:
