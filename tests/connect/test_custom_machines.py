@@ -181,7 +181,7 @@ def test_backup_and_history_take_effect(data, tmp_path, opened):
         second.execute(b"add 2")
         first.close()
         second.execute(b"add 4")
-        assert core_of(hosting(second).node).history() == history
+        assert core_of(hosting(second).node).role.history() == history
 
     cli("restore", backup, "--data-dir", restored)
 
