@@ -171,7 +171,8 @@ def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_pa
         with host("b", last, timeout_s=impatient_s) as impatient, host("b", last) as patient:
             assert behind.execute(old.pay) == 5
             monkeypatch.setattr(
-                "dengine_sm._connect.router.until_deployed", until_deployed_or_impatient
+                "dengine_sm.application._hosted.connect.router.until_deployed",
+                until_deployed_or_impatient,
             )
             refund = threads.submit(patient.execute, last.refund)
             until(lambda: len(answers) > 1 or refund.done(), "a second attempt")
