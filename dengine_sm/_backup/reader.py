@@ -275,14 +275,6 @@ class InContinuousBackup:
         finally:
             self._downloads.join()
 
-    def recent_starts(self) -> Iterator[LogId]:
-        """Yield the place before the newest range, and before ever older ones of its branch."""
-        listing, count = self._spans[-1].listing, 1
-        firsts = sorted({*listing.ranges, *(one.first for one in listing.merged)})
-        while count < 2 * len(firsts):
-            yield LogId(0, firsts[-min(count, len(firsts))] - 1)
-            count *= 2
-
     def _blocks_in(self, span: Span, last: int) -> Iterator[EntryBlock]:
         """Read the range with the next entry, again and again, to skip none."""
         least_end = span.least_end

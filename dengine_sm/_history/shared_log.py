@@ -29,9 +29,7 @@ from dengine_sm.log._records import (
     Position,
     RecordDecoder,
     format_in,
-    has_commands,
     header_in,
-    unpack_commands,
 )
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
@@ -197,37 +195,11 @@ class OnServers:
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after a start."""
-        return self.blocks_after(self._positions[start])
-
-    def blocks_after(self, position: Position) -> Iterator[EntryBlock]:
-        """Yield the entries after a position."""
-        clock = LogClock(SystemClock())
+        position, clock = self._positions[start], LogClock(SystemClock())
         counting = RecordDecoder(position, position.index + 1, self.term, "", clock, {})
         for records in self._records(position.sequence):
             yield from (one.entries for one in counting.read(records) if type(one) is Committed)
         self.divergence = counting.divergence
-
-    def backwards(self) -> Iterator[bytes]:
-        """Yield the retained entries, the newest first.
-
-        A store reads only forwards, and decides how much. So each step goes back as far as one
-        read is likely to reach: twice as far after it has, and otherwise half as far.
-        """
-        end, step = self._tail, 1
-        while end and step:
-            step = min(step, end)
-            try:
-                records = self._call("read the log", self._store.read, Place(end - step))
-            except PurgedError:
-                step //= 2
-                continue
-            if len(records) < step:
-                step = max(1, step // 2)
-                continue
-            for record in reversed(records[:step]):
-                if has_commands(record) and (fields := unpack_commands(record)):
-                    yield from reversed(fields[3])
-            end, step = end - step, 2 * step
 
     def _records(self, after: int) -> Iterator[Sequence[Record]]:
         place = Place(after)

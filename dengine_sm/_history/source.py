@@ -30,7 +30,7 @@ from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
-from dengine_sm.log._embedded import Tail, first_id, read_header, segment_paths, time_at
+from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
@@ -302,10 +302,6 @@ class InDirectory:
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Read the log up to its synced end."""
         return Tail(self._log, start).read()
-
-    def recent_starts(self) -> Iterator[LogId]:
-        """Yield the place before each file of the log, the newest first."""
-        return (read_header(path).before for path in reversed(segment_paths(self._log)))
 
 
 class InBackup:

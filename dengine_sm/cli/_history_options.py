@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -55,7 +55,9 @@ def read_range(
                 file.seek(0)
                 log_range = wire.range_in(file, scratch)
         else:
-            found = stack.enter_context(source_of(target, scratch, branch))
+            data = target.data()
+            place = target.config() if data.kind is Kind.LOG else data
+            found = stack.enter_context(open_source(place, scratch, branch))
             log_range = _range_in(found, since, until)
         if until is not None:
             asked = f"{until} is " if until.index is None else "at "
@@ -63,14 +65,6 @@ def read_range(
         if log_range.warning:
             click.echo(f"warning: {log_range.warning}", err=True)
         yield log_range, scratch
-
-
-def source_of(
-    target: Target, scratch: Path, branch: int | None = None
-) -> AbstractContextManager[Source]:
-    """Open the history of a target that is no server; see `open_source`."""
-    data = target.data()
-    return open_source(target.config() if data.kind is Kind.LOG else data, scratch, branch)
 
 
 def _needs_node(target: Target) -> bool:
@@ -84,15 +78,9 @@ def _range_in(source: Source, since: Moment | None, until: Moment | None) -> Log
         return range_of(source, since, until)
     with progress_bar("downloading") as source.report:
         log_range = range_of(source, since, until)
-    if note := branch_note(source):
-        click.echo(note, err=True)
+    if note := source.other_branches():
+        click.echo(f"note: {note}", err=True)
     return log_range
-
-
-def branch_note(source: Source) -> str:
-    """Return which branch of a continuous backup is read; nothing if there is no choice."""
-    note = source.other_branches() if isinstance(source, InContinuousBackup) else ""
-    return note and f"note: {note}"
 
 
 async def _receive(

@@ -22,7 +22,7 @@ from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._backup import fetch_backup
-from dengine_sm.cli._history_options import branch_note, read_range, source_of
+from dengine_sm.cli._history_options import read_range
 from dengine_sm.cli._loading import import_machine
 from dengine_sm.cli._output import print_result, progress_bar, progress_display
 from dengine_sm.cli._target import (
@@ -38,7 +38,6 @@ from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
-    from dengine_sm.application._hosted.admin.excerpts import Excerpt
     from dengine_sm.storage._rows import Rows
 
 _SHOWN_PROBLEMS = 20
@@ -96,35 +95,14 @@ def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
 
             return plan_of(cls, rows, limits, report)
 
-    recorded, note = _recorded(ask.target, cls.data_name)
-    if found := unless_left_out(recorded, check):
-        if note:
-            click.echo(note, err=True)
-        return found
     with ExitStack() as stack:
         log_range, scratch = _read(stack, ask, machine, cls.data_name)
-        if recorded is None and log_range.format == application_format(cls.data_name):
+        if log_range.format == application_format(cls.data_name):
             with progress_bar("reading") as advance:
                 filtered = excerpt_of(log_range, advance)
             if found := unless_left_out(filtered, check):
                 return found
         return check(stack.enter_context(rows_of(log_range, scratch, cls)))
-
-
-def _recorded(target: Target, data_name: str) -> tuple[Excerpt | None, str]:
-    """Return the excerpt in the target's log, if that can be read here, and its `branch_note`."""
-    from dengine_sm._history.source import NoHistoryError
-    from dengine_sm.application._hosted.admin.excerpts import recorded_excerpt
-
-    if target.kind not in (Kind.SERVERS, Kind.ARCHIVE):
-        with (
-            suppress(NoHistoryError, StorageError),  # `_read` has other ways, or reports it
-            TemporaryDirectory(prefix="dengine-sm-") as scratch,
-            source_of(target, Path(scratch)) as source,
-        ):
-            if source.format == application_format(data_name):
-                return recorded_excerpt(source), branch_note(source)
-    return None, ""
 
 
 def _read(stack: ExitStack, ask: Ask, machine: str, data_name: str) -> tuple[LogRange, Path]:

@@ -8,10 +8,9 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
-from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import click
@@ -35,10 +34,6 @@ from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, range_of
 from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind, Location
-from dengine_sm.application import Machine
-from dengine_sm.application._hosted.admin import inspection
-from dengine_sm.application._hosted.admin.excerpts import Excerpt, excerpt_of, recorded_excerpt
-from dengine_sm.application._hosted.admin.inspection import Question
 from dengine_sm.cli._loading import MissingCodeError, import_machine, machine_of_stopped
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in, hosted_address, is_in_use
@@ -51,11 +46,15 @@ from dengine_sm.errors import (
     StorageError,
     StorageLockedError,
 )
+from dengine_sm.log.contract import PurgedError
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.node._process_notes import with_local_checks
 from dengine_sm.plugins import GROUP
+
+if TYPE_CHECKING:
+    from dengine_sm.application._hosted.admin.inspection import Question
 
 
 @attrs.frozen
@@ -141,31 +140,30 @@ def _on_log(
     with on_servers(config, scratch) as log:
         chosen = _machine_of(log.name, log.format, config, machine, runs_code)
         if question is not None and data_name_in(log.format):
-            excerpt = recorded_excerpt(log)
-            if excerpt is None:
-                # A node explains why a log is of no use.
-                with suppress(StorageError, SnapshotError):
-                    excerpt = _filtered(range_of(log, None, None))
-            if (answer := _answer(question, excerpt, chosen, config, scratch, log)) is not None:
-                return Reached("", answer=answer)
+            # A node explains why a log is of no use, and starts again if it is purged meanwhile.
+            with suppress(StorageError, SnapshotError, PurgedError):
+                present = range_of(log, None, None)
+                if (answer := _answer(question, present, chosen, config, scratch, log)) is not None:
+                    return Reached("", answer=answer)
     return visiting(config, chosen)
-
-
-def _filtered(log_range: LogRange) -> Excerpt | None:
-    with progress_bar("reading") as advance:
-        return excerpt_of(log_range, advance)
 
 
 def _answer(
     question: Question,
-    excerpt: Excerpt | None,
+    present: LogRange,
     chosen: Any,
     config: NodeConfig,
     scratch: Path,
     log: OnServers | None = None,
 ) -> Any:
+    """Answer from an excerpt of a `Machine`'s state; return None if that takes a node."""
+    from dengine_sm.application import Machine
+    from dengine_sm.application._hosted.admin import excerpts, inspection
+
     if not (isinstance(chosen, type) and issubclass(chosen, Machine)):
         return None
+    with progress_bar("reading") as advance:
+        excerpt = excerpts.excerpt_of(present, advance)
     backend = NodeBuilder(config).state_machine(chosen).source().name
     return inspection.answer(question, excerpt, chosen, backend, scratch, log)
 
@@ -213,16 +211,14 @@ def _on_copy(
         stored = stored_by(data.path)
     config = attrs.evolve(config, log=LogSection(), backup=BackupSection())
     with open_source(data, scratch) as source:
-        present = cache(lambda: range_of(source, None, None))
-        excerpt = None if question is None else recorded_excerpt(source)
-        format = present().format if excerpt is None else source.format
-        chosen = _machine_of(data, format, config, machine, runs_code, stored)
-        if question is not None:
-            excerpt = _filtered(present()) if excerpt is None else excerpt
-            if (answer := _answer(question, excerpt, chosen, config, scratch)) is not None:
+        present = range_of(source, None, None)
+        chosen = _machine_of(data, present.format, config, machine, runs_code, stored)
+        if question is not None and present.data_name is not None:
+            answer = _answer(question, present, chosen, config, scratch)
+            if answer is not None:
                 return Reached("", is_copy=True, answer=answer)
         with progress_bar("reading") as advance:
-            restore_range(present(), scratch / "copy", "", advance, Moment(present().last.index))
+            restore_range(present, scratch / "copy", "", advance, Moment(present.last.index))
     return visiting(config, chosen, filled=scratch / "copy")
 
 

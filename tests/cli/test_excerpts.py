@@ -1,8 +1,8 @@
 """`status`, the lists of jobs and `plan` read an excerpt of the state, and say what a node says."""
 
 import json
+import os
 import random
-import threading
 import uuid
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,9 +13,8 @@ from typing import Annotated
 import pytest
 from admin.test_past import files_in
 from cli.test_cli_urls import any_url, no_wait  # noqa: F401 - fixtures
-from dengine_sm_postgres._store import PostgresStore
 from releases.data.read_1602308 import unpack
-from support.cli import cli, cli_json
+from support.cli import cli
 from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -38,16 +37,12 @@ from dengine_sm._history.shared_log import OnServers
 from dengine_sm._history.source import InDirectory, range_of
 from dengine_sm.application import pending_tasks
 from dengine_sm.application._hosted.admin import excerpts, inspection
-from dengine_sm.application._runtime import excerpt
-from dengine_sm.cli import _dump, _history_options, _visit
+from dengine_sm.cli import _dump, _visit
 from dengine_sm.contract import LogId
 from dengine_sm.log._embedded import reader
-from dengine_sm.log.shared import SharedLog
-from dengine_sm.node import _excerpts
 
 pytestmark = pytest.mark.slow
 
-NEVER = 1 << 60
 DAY = timedelta(days=1)
 
 
@@ -173,18 +168,15 @@ def where(request):
 
 
 @contextmanager
-def service(where, every_bytes=1, cls=Depot, **options):
-    """Run the service on another computer; with `NEVER`, it records as little as 0.4.0 does."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_excerpts, "EVERY_BYTES", every_bytes)
-        patch.setattr(_excerpts, "_BYTES_PER_ROW", 0)
-        with pytest.MonkeyPatch.context() as host:
-            host.setenv("DENGINE_SM_CACHE_DIR", str(Path("server").absolute()))
-            depot = connect(cls, where, host=True, **options)
-            depot.query(cls.has_new_tasks)
-        with depot:
-            yield depot
-            until(lambda: not depot.query(cls.has_new_tasks))
+def service(where, cls=Depot, **options):
+    """Run the service on another computer."""
+    with pytest.MonkeyPatch.context() as host:
+        host.setenv("DENGINE_SM_CACHE_DIR", str(Path("server").absolute()))
+        depot = connect(cls, where, host=True, **options)
+        depot.query(cls.has_new_tasks)
+    with depot:
+        yield depot
+        until(lambda: not depot.query(cls.has_new_tasks))
 
 
 @contextmanager
@@ -199,7 +191,6 @@ def forbidding(*places):
 
 
 WHOLE_STATE = (_visit, "visiting"), (_dump, "rows_of")
-SNAPSHOT = (_visit, "range_of"), (_history_options, "range_of")
 
 
 def output_of(words, where):
@@ -258,7 +249,7 @@ def test_an_excerpt_answers_as_the_whole_state_does_throughout_a_history(where, 
     rng.shuffle(events)
     cls = Depot
     for event in ["", *events]:
-        with service(where, rng.choice([1, NEVER]), cls) as depot:
+        with service(where, cls) as depot:
             act(depot, rng)
         if event == "restore" and where.endswith("/"):
             cli("restore", where, "--target", where := "restored/")
@@ -266,18 +257,15 @@ def test_an_excerpt_answers_as_the_whole_state_does_throughout_a_history(where, 
             cli(event, "--target", where, *["--yes"] * (event == "purge"))
         cls = Renamed if event == "rename" else cls
         assert_same(STATUS, where, *WHOLE_STATE)
-        with service(where, 1, cls) as depot:
-            act(depot, rng)
-        with service(where, NEVER, cls) as depot:
+        with service(where, cls) as depot:
             act(depot, rng)
         for words in rng.sample(SMALL_JOBS, 3 if EFFORT == 1 else len(SMALL_JOBS)):
-            assert_same(words, where, *WHOLE_STATE, *SNAPSHOT)
+            assert_same(words, where, *WHOLE_STATE)
 
 
-@pytest.mark.parametrize("every_bytes", [1, NEVER])
-def test_all_small_jobs_agree_on_a_backup_and_an_archive(every_bytes):
+def test_all_small_jobs_agree_on_a_backup_and_an_archive():
     Path("safe").mkdir()
-    with service("data/", every_bytes, backup="safe") as depot:
+    with service("data/", backup="safe") as depot:
         act(depot, random.Random(1))
         depot.execute(Calls.set_alarms, 1000, 120)
         depot.execute(Calls.announce, 1)
@@ -285,7 +273,7 @@ def test_all_small_jobs_agree_on_a_backup_and_an_archive(every_bytes):
     before = files_in(Path())
 
     for words in SMALL_JOBS:
-        assert assert_same(words, "safe", *WHOLE_STATE, *SNAPSHOT * (every_bytes == 1))
+        assert assert_same(words, "safe", *WHOLE_STATE)
         assert_same(words, "monday.tar", *WHOLE_STATE)
 
     assert before == files_in(Path())
@@ -309,9 +297,8 @@ def test_the_data_of_earlier_releases_gives_the_same(release, case, place):
         assert_same(words, place, *WHOLE_STATE * (release != "6286cdb"))
 
 
-@pytest.mark.parametrize("every_bytes", [1, NEVER])
-def test_a_plan_that_checks_rows_reads_them(every_bytes):
-    with service("data/", every_bytes) as depot:
+def test_a_plan_that_checks_rows_reads_them():
+    with service("data/") as depot:
         depot.execute(Calls.store, 0, 51)
 
     code, [found] = output_of(("plan", *machine(Indexed)), "data/")
@@ -320,157 +307,81 @@ def test_a_plan_that_checks_rows_reads_them(every_bytes):
     assert (code, found["problems"]) == (1, [problem])
 
 
-def test_the_bytes_that_are_read_do_not_grow_with_the_data(url, monkeypatch):
-    def bytes_read():
-        sizes, read = [], PostgresStore.read
-
-        async def counting(store, after):
-            records = await read(store, after)
-            sizes.extend(len(one.data) for one in records if one.position > after.position)
-            return records
-
-        with monkeypatch.context() as patch, forbidding((PostgresStore, "read_blob")):
-            patch.setattr(PostgresStore, "read", counting)
-            patch.setattr(OnServers, "starts", lambda _: [LogId.ZERO])  # one read, of any log
-            return cli_json("status", "--target", url)[0]["entries"], sum(sizes)
-
-    def grow(first, stop):
-        with service(url, 100_000) as depot:
-            for number in range(first, stop, 100):
-                depot.execute(Calls.store, number, 100)
-        with service(url, 100_000) as depot:  # so that no write comes during the last excerpt
-            depot.execute(Calls.store, 0, 1)
-        return bytes_read()
-
-    grow(0, 1000)
-    cli("snapshot", "--target", url)
-    small, large = grow(1000, 2000), grow(2000, 20_000)
-
-    assert (small[0], large[0]) == (2000, 20_000)
-    assert large[1] < 1.5 * small[1] + 100_000
-
-
 def test_filtering_holds_no_more_rows_as_the_data_grows(monkeypatch):
-    monkeypatch.setattr(excerpt, "_SAMPLED_ROWS", 1000)
+    monkeypatch.setattr(excerpts, "_SAMPLED_ROWS", 1000)
     held = []
     for count in (100, 10_000):
-        with service("data/", NEVER) as depot:
+        with service("data/") as depot:
             depot.once(str(count)).execute(Calls.store, 0, count)
             depot.execute(Calls.empty)
             depot.execute(Calls.store, 0, count)
         cli("snapshot", "--target", "data/")
         found = excerpts.excerpt_of(range_of(InDirectory(Path("data")), None, None), int)
         held.append((len(found._rows), len(found._sizes) <= 1000))
-        with service("data/", NEVER) as depot:
+        with service("data/") as depot:
             size_bytes = depot.status()["state_bytes"]
 
     assert held == [(held[0][0], True)] * 2
     assert found.size_bytes == pytest.approx(size_bytes, rel=0.5)
 
 
-def test_a_node_records_an_excerpt_of_a_state_that_it_has_downloaded(any_url):  # noqa: F811
-    with service("data/", NEVER) as depot:
+def test_a_status_filters_the_snapshot_and_the_log_of_any_url(any_url):  # noqa: F811
+    with service("data/") as depot:
         depot.execute(Calls.store, 0, 1000)
     cli("move", "data/", "--target", any_url)
 
-    with service(any_url, 100_000) as depot:
-        depot.execute(Calls.store, 1000, 1)
-    with service(any_url, NEVER) as depot:
-        for number in range(1001, 1100):
+    with service(any_url) as depot:
+        for number in range(1000, 1100):
             depot.execute(Calls.store, number, 1)
 
-    assert assert_same(STATUS, any_url, *WHOLE_STATE, *SNAPSHOT)[0]["entries"] == 1100
+    assert assert_same(STATUS, any_url, *WHOLE_STATE)[0]["entries"] == 1100
 
 
-def test_a_plan_reads_the_end_of_a_running_directory():
+def test_a_plan_reads_a_running_directory():
     with service("data/") as depot:
         depot.execute(Calls.store, 0, 10)
-        until(lambda: excerpts.recorded_excerpt(InDirectory(Path("data"))))
 
-        [found] = assert_same(("plan", *machine(Extended)), "data/", *WHOLE_STATE, *SNAPSHOT)
+        [found] = assert_same(("plan", *machine(Extended)), "data/", *WHOLE_STATE)
 
     assert {"opens_at", "vans"} <= {one["place"].partition("[")[0] for one in found["changes"]}
 
 
-def test_a_recorded_excerpt_has_each_row_as_the_state_does_or_refuses_it(tmp_path):
-    def compare():
-        source = InDirectory(Path("data"))
-        found, refused = excerpts.recorded_excerpt(source), set()
-        (scratch := tmp_path / uuid.uuid4().hex).mkdir()
-        with rows_at(range_of(source, None, None), scratch, int) as rows:
-            for key, row in rows.scan(b"\1", None):
-                try:
-                    assert found.get(key) == row
-                except excerpt.LeftOutError:
-                    refused.add(key)
-        return refused
-
+def test_an_excerpt_has_each_row_as_the_state_does_or_refuses_it(tmp_path):
     with service("data/") as depot:
         depot.execute(Calls.store, 0, 10)
         depot.execute(Calls.set_alarms, 0, 10)
         depot.execute(Calls.cancel_alarms, 3, 4)  # leaves a gap
         depot.execute(Calls.say, "x" * 5000)
-    before = compare()
-    with service("data/", NEVER) as depot:
-        depot.execute(Calls.say, "short")
+    present = range_of(InDirectory(Path("data")), None, None)
 
-    assert before - compare() == {b"\2motto"}
+    found, refused = excerpts.excerpt_of(present, int), []
 
-
-def recorded_in(path):
-    source = InDirectory(Path(path))
-    entries = [one for block in source.blocks(source.starts()[0]) for one in block.payloads]
-    keys = [one for one in entries if one.startswith(excerpt.KEY_MAGIC)]
-    found = (excerpt.newest_among([one, *keys]) for one in entries)
-    return [b"".join(one._rows.values()) for one in found if one]
-
-
-@pytest.mark.parametrize("cause", ["small data", "no write", "many jobs"])
-def test_a_node_records_nothing_without_need_or_at_great_cost(cause, monkeypatch):
-    monkeypatch.setattr(excerpt, "MOST_JOBS", 10)
-    with service("data/", NEVER) as depot:
-        depot.execute(Calls.set_alarms, 0, 11 if cause == "many jobs" else 0)
-
-    with service("data/", _excerpts.EVERY_BYTES if cause == "small data" else 1) as depot:
-        if cause != "no write":
-            depot.execute(Calls.store, 0, 10)
-
-    assert recorded_in("data") == []
-    assert_same(TIMERS, "data/", *WHOLE_STATE)
+    with rows_at(present, tmp_path, int) as rows:
+        for key, row in rows.scan(b"\1", None):
+            try:
+                assert found.get(key) == row
+            except excerpts.LeftOutError:
+                refused.append(row)
+    assert sum(b"parcel" in row for row in refused) == 10
+    assert b"x" * 5000 in found.get(b"\2motto")
 
 
-def test_a_purge_erases_the_old_excerpts_and_the_service_records_a_new_one():
-    with service("data/", 20_000) as depot:
-        depot.execute(Calls.say, "a secret")
-        depot.execute(Calls.store, 0, 200)
-        until(lambda: any(b"a secret" in one for one in recorded_in("data")))
+def test_a_short_process_adds_little_to_the_log():
+    def log_bytes():
+        return sum(map(len, files_in(Path("safe/log")).values()))
+
+    Path("safe").mkdir()
+    with service("data/", backup="safe") as depot:
+        depot.execute(Calls.say, os.urandom(3 << 20).hex())
         depot.execute(Calls.say, "")
+        depot.execute(Calls.set_alarms, 0, 4000)
+    before = log_bytes()
 
-        cli("purge", "--target", "data/", "--yes")
+    for number in range(3):
+        with service("data/", backup="safe") as depot:
+            depot.execute(Calls.store, number, 1)
 
-        assert not any(b"a secret" in one for one in until(lambda: recorded_in("data")))
-
-
-def test_an_excerpt_that_lands_after_a_purge_is_unreadable(monkeypatch):
-    pack, is_packed, is_purged = excerpt.pack, threading.Event(), threading.Event()
-
-    def stalled(rows, *more):
-        packed = pack(rows, *more)
-        if b"a secret" in rows.get(b"\2motto") and not is_packed.is_set():
-            is_packed.set()
-            assert is_purged.wait(30)
-        return packed
-
-    monkeypatch.setattr(excerpt, "pack", stalled)
-    with service("data/") as depot:
-        depot.execute(Calls.say, "a secret")
-        assert is_packed.wait(30)
-        depot.execute(Calls.say, "")
-        cli("purge", "--target", "data/", "--yes")
-        is_purged.set()
-
-    assert not any(b"a secret" in one for one in recorded_in("data"))
-    assert_same(STATUS, "data/", *WHOLE_STATE)
+    assert 0 < log_bytes() - before < 3 * 10_000
 
 
 @pytest.mark.parametrize("words", [TIMERS, ("plan",)])
@@ -492,31 +403,19 @@ def test_a_plan_names_the_branch_of_a_backup():
     with service("restored/", backup="safe") as depot:
         depot.execute(Calls.store, 1, 1)
 
-    with forbidding(*SNAPSHOT):
-        result = cli("plan", *machine(Extended), "--target", "safe")
+    result = cli("plan", *machine(Extended), "--target", "safe")
 
     assert result.stderr.count("note: this is branch") == 1
 
 
-def test_damage_after_an_excerpt_is_reported():
+def test_damage_in_the_log_is_reported():
     with service("data/") as depot:
-        depot.execute(Calls.store, 0, 10)
-    with service("data/", NEVER) as depot:
         depot.execute(Calls.say, "undamaged")
         depot.execute(Calls.store, 10, 10)
     [path] = [one for one, data in files_in(Path("data/log")).items() if b"undamaged" in data]
     path.write_bytes(path.read_bytes().replace(b"undamaged", b"UNDAMAGED"))
 
     assert "damaged" in cli("status", "--target", "data/", code=4).output
-
-
-def test_a_status_has_the_alarm_that_a_node_has_recorded(url, monkeypatch):
-    with service(url) as depot, monkeypatch.context() as patch:
-        depot.execute(Calls.store, 0, 10)
-        assert "divergence" not in cli_json("status", "--target", url)[0]["shared_log"]
-        patch.setattr(SharedLog, "divergence", "the replicas have diverged")
-
-        until(lambda: "divergence" in cli_json("status", "--target", url)[0]["shared_log"])
 
 
 def test_a_sealed_log_is_refused(url, monkeypatch):

@@ -1,100 +1,135 @@
-"""Reads the present excerpt of a `Machine`'s state, without building that state."""
+"""An excerpt of a state: the schema, the size of each field, the tasks and the timers.
+
+Tools get it by filtering a snapshot and the log after it. It leaves out the items of the fields, so
+its memory does not grow with the data.
+"""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterable, Iterator
-from typing import Protocol, TypeVar
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeVar
 
-from dengine_sm._base.format_names import (
-    data_name_in,
-)
-from dengine_sm._base.signatures import offered
-from dengine_sm._history.source import LogRange, Source
-from dengine_sm.application._internal import excerpt as excerpts
-from dengine_sm.backup import TargetUnavailableError
-from dengine_sm.contract import LogId
-from dengine_sm.entries import EntryBlock
+from dengine_sm._history.source import LogRange
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.containers import StateDict
+from dengine_sm.application._containers.table import Table
+from dengine_sm.application._model.scope import OwnRows
+from dengine_sm.application._runtime import effects
+from dengine_sm.application._runtime.effects import Progress
+from dengine_sm.contract import Entry
 from dengine_sm.errors import StorageError
-from dengine_sm.log._records import Position
-from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._excerpts import Facts
-from dengine_sm.storage._rows import SNAPSHOT_FILE, read_rows
+from dengine_sm.storage._memory import estimated_bytes
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import DATA, SNAPSHOT_FILE, STATE, read_rows
 
 T = TypeVar("T")
-Excerpt = excerpts.Excerpt
 
-_MAGICS = excerpts.MAGIC, excerpts.KEY_MAGIC
-_SEARCHED_BYTES = 64 << 20
-"""Of the log's end. Nodes record an excerpt more often, if they record any."""
-
-logger = logging.getLogger("dengine_sm.snapshots")
-
-
-class SupportsRecentStarts(Protocol):
-    """A `Source` whose log can be read from places other than its snapshots."""
-
-    def recent_starts(self) -> Iterable[LogId]:
-        """Return some such places, from the log's end backwards."""
-
-
-class SupportsRecords(Protocol):
-    """A `Source` that knows the index of an entry only by counting from a position."""
-
-    def backwards(self) -> Iterator[bytes]:
-        """Yield the retained entries, the newest first."""
-
-    def blocks_after(self, position: Position) -> Iterator[EntryBlock]:
-        """Yield the entries after a position."""
+_TABLES = layout.NEW_TASKS, layout.FAILING_TASKS
+_DICTS = (
+    layout.TIMERS,
+    layout.PARKED,
+    layout.SIGNATURES,
+    layout.CRASHED_TIMERS,
+    layout.CRASHED_SIGNATURES,
+    layout.TASK_SIGNATURES,
+)
+_OWN = frozenset(
+    key for key in vars(layout).values() if type(key) is bytes and key.startswith(DATA)
+) - {layout.USERS}
+_FIELDS = layout.field_key("")
+_SAMPLED_ROWS = 1 << 14
 
 
-def recorded_excerpt(source: Source) -> Excerpt | None:
-    """Return the newest excerpt in a log, brought up to date; None if the log's end has none."""
-    if data_name_in(source.format) is None:
-        return None
-    counted = offered(source, SupportsRecords)
-    try:
-        if not source.starts():
-            return None
-        entries = _in_records(counted) if counted else _in_blocks(source)
-        if (excerpt := excerpts.newest_among(entries)) is None:
-            return None
-        excerpt.facts = facts = Facts(*excerpt.facts[: len(Facts._fields)])
-        start = excerpt.progress.last_applied
-        position = Position(*facts.position or ())
-        for block in counted.blocks_after(position) if counted else source.blocks(start):
-            excerpt.apply(block[max(0, start.index + 1 - block.first_index) :])
-    except TargetUnavailableError:
-        raise
-    except (StorageError, PurgedError) as exc:  # reading from a snapshot reports what matters
-        logger.debug("the recorded excerpt is not used: %s", exc)
-        return None
-    return excerpt
+class LeftOutError(StorageError):
+    """A row was asked for that only the whole state has."""
 
 
-def _in_records(source: SupportsRecords) -> Iterator[bytes]:
-    size_bytes = 0
-    for entry in source.backwards():
-        yield entry
-        if (size_bytes := size_bytes + len(entry)) > _SEARCHED_BYTES:
+class Excerpt:
+    """Rows that raise `LeftOutError` for what they omit, so that no reader takes it for absent."""
+
+    def __init__(self) -> None:
+        self.has_missed = False
+        """Whether `LeftOutError` was raised; application code may have caught it."""
+        self._rows = OwnRows()
+        self.held = self._rows.get
+        """Like `get`, but takes an omitted row for absent."""
+        self._prefixes: dict[bytes, Iterable[bytes]] = {}
+        self._all_prefixes: tuple[bytes, ...] = ()
+        self._sizes: dict[bytes, int] = {}
+        """Of the omitted rows whose key has a checksum that `_one_in` divides."""
+        self._one_in = 1
+
+    @property
+    def progress(self) -> Progress:
+        """The position in the log."""
+        return Progress.unpack(self._rows.get(STATE))
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory that all written rows would take, with the omitted ones."""
+        held = estimated_bytes([*self._rows.values()])
+        return held + self._one_in * sum(self._sizes.values())
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a row, or None."""
+        if not self._covers(key):
+            raise self._left_out(key)
+        return self._rows.get(key)
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range before `DATA`, which are all there."""
+        if stop is None or stop > DATA:
+            raise self._left_out(start)
+        return self._rows.scan(start, stop)
+
+    def close(self) -> None:
+        """Do nothing; an excerpt serves as a read view."""
+
+    def _left_out(self, key: bytes) -> LeftOutError:
+        self.has_missed = True
+        return LeftOutError(f"the row {key!r:.80} is not in the excerpt of the state")
+
+    def _covers(self, key: bytes) -> bool:
+        return key < DATA or key.startswith((_FIELDS, *self._all_prefixes)) or key in _OWN
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Take the rows of an effect, or the next ones of a snapshot."""
+        # Headers come first, because an effect may have one after its items. In a snapshot, they
+        # sort before their items.
+        for key in (*_TABLES, *_DICTS):
+            if key in changes:
+                self._rows.write({key: changes[key]})
+                self._prefixes[key] = _prefixes_in(Overlay(self._rows), key)
+                self._all_prefixes = tuple(p for some in self._prefixes.values() for p in some)
+        covered, kept = (b"\0", _FIELDS, *self._all_prefixes), {}
+        for key, row in changes.items():
+            if key.startswith(covered) or key in _OWN or key in self._rows:
+                kept[key] = row
+            elif not zlib.crc32(key) % self._one_in:
+                self._note_size(key, row)
+        self._rows.write(kept)
+
+    def _note_size(self, key: bytes, row: bytes | None) -> None:
+        if row is None:
+            self._sizes.pop(key, None)
             return
+        self._sizes[key] = estimated_bytes([row])
+        if len(self._sizes) > _SAMPLED_ROWS:
+            self._one_in = one_in = 2 * self._one_in
+            self._sizes = {k: size for k, size in self._sizes.items() if not zlib.crc32(k) % one_in}
+
+    def apply(self, entries: Iterable[Entry]) -> None:
+        """Follow the log."""
+        for _ in effects.commits(self._rows, self.write, entries):
+            pass
 
 
-def _in_blocks(source: Source) -> Iterator[bytes]:
-    """Yield the entries of excerpts at the log's end, the newest first."""
-    recent, size_bytes = offered(source, SupportsRecentStarts), 0
-    end: LogId | None = None
-    for start in recent.recent_starts() if recent else ():
-        found: list[bytes] = []
-        for block in source.blocks(start):
-            if end is not None and block.first_index > end.index:
-                break
-            size_bytes += sum(map(len, block.payloads))
-            found += [one for one in block.payloads if one.startswith(_MAGICS)]
-        yield from reversed(found)
-        if size_bytes > _SEARCHED_BYTES:
-            return
-        end = start
+def _prefixes_in(rows: Overlay, key: bytes) -> Iterable[bytes]:
+    if key in _TABLES:
+        return Table[Any, Any](rows, key)._trees()[0].values()
+    prefix = StateDict[Any, Any](rows, key)._prefix()
+    return [prefix] if prefix else []
 
 
 def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt | None:

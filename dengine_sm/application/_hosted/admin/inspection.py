@@ -51,7 +51,7 @@ class Inspection:
 
     def status(self) -> dict[str, Any]:
         """Return what `Client.status` does; only the part on the data, unless of a shared log."""
-        last, facts = self._excerpt.progress.last_applied, self._excerpt.facts
+        last = self._excerpt.progress.last_applied
         position = {"last_applied": attrs.asdict(last), "commit_index": last.index}
         entries = self._application.len()
         machine = json.loads(json.dumps(self._application.describe_machine()))
@@ -59,7 +59,7 @@ class Inspection:
         machine = with_live_checks(machine, {one.name for one in members})
         if (log := self._log) is None:
             return position | {"entries": entries, "machine": machine}
-        divergence = log.divergence or (facts and facts.divergence)
+        divergence = log.divergence
         since = shown(log.oldest.time_ms) if log.oldest.time_ms else None
         return {
             "name": VISITOR,
@@ -70,7 +70,7 @@ class Inspection:
             "last_log_id": {"term": log.term, "index": last.index},
             "entries": entries,
             "in_flight": 0,
-            "state_bytes": facts.state_bytes if facts else self._excerpt.size_bytes,
+            "state_bytes": self._excerpt.size_bytes,
             "snapshot": log.newest and attrs.asdict(log.newest),
             "history": {"position": log.oldest.index, "since": since},
             "failure": None,
