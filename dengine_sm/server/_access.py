@@ -38,6 +38,7 @@ from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.node import Node
 from dengine_sm.rpc import Call, RpcError, Status, WebHandler, client_host
 from dengine_sm.rpc._web import client_certificate
+from dengine_sm.server._http import ASKS_FOR_LOGIN
 from dengine_sm.server._monitoring import ETCD_CHECKS
 from dengine_sm.users import (
     NOT_LOGGED_IN,
@@ -59,7 +60,6 @@ _CHECKS, _CHECKS_OF_HOST = 512, 64
 _OPEN_PAGES = {"/livez", "/readyz", "/health", *ETCD_CHECKS}
 """For load balancers and supervisors, which cannot log in."""
 _REFRESH_S = 1.0
-ASKS_FOR_LOGIN = {"www-authenticate": 'Basic realm="dengine-sm", charset="UTF-8"'}
 
 logger = logging.getLogger("dengine_sm.server")
 

@@ -36,8 +36,7 @@ from dengine_sm.config import NodeSection
 from dengine_sm.etcd._gateway import _methods
 from dengine_sm.kv import CompareAndSwap, Delete, Put, decode_command, encode_command
 from dengine_sm.rpc import Channel, RpcError, Status
-from dengine_sm.server import NodeServer
-from dengine_sm.server._machine import _CALLS, _OPENAPI, _VIEWS
+from dengine_sm.server import NodeServer, _http
 from dengine_sm.server._server import _SERVICES
 from dengine_sm.snapshots import checksum_of
 
@@ -251,7 +250,7 @@ async def test_http_routes(served):
         for path, method in _methods()
         if method.name not in NEVER_SERVED.split() and name not in ROUTES[method.name][0]
     ]
-    pages = [*(f"{kind}/total" for kind in _CALLS), *_VIEWS, _OPENAPI]
+    pages = [*(f"{kind}/total" for kind in _http.CALLS), *_http.VIEWS, _http.OPENAPI]
     rows += [(f"/machine/{page}", None, 404) for page in pages if name not in CALLS]
     for path, body, expected in [*rows, ("/query?q=a", None, 501)]:
         status, text = await asyncio.to_thread(fetch, address, path, body)

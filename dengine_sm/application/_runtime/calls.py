@@ -18,6 +18,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._base.call_format import LONGEST_KEY, names_machine
 from dengine_sm._base.codec import encode, split_first
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.tracing import Carrier
@@ -34,17 +35,6 @@ ORDER = b"\xffJ1"
 """Begins an operator's request, `[kind, action, ids]`, from a server; see `_tasks/admin.py`."""
 ERASE = b"\xffX1"
 """Begins a step of a purge, which no client may send either; see `purge.py`."""
-_FORMS: dict[tuple[Any, ...], bool] = {
-    (int, str, list): False,
-    (int, str, list, int, int): False,
-    (int, str, list, str): True,
-    (int, str, list, str, int, int): True,
-    (int, str, list, str, str): True,
-}
-"""The classes in a call, and whether it names the machine."""
-_LONGEST_KEY = 255
-_VERSION_BITS = 128
-"""Messages name the version, and Python refuses to print a number with thousands of digits."""
 
 
 @attrs.define(eq=False)
@@ -112,12 +102,10 @@ def _split(data: bytes) -> tuple[Any, bytes]:
 
 def call_in(item: Any) -> Call | None:
     """Return the call that a decoded command is, if it is one."""
-    is_named = _FORMS.get(tuple(map(type, item[:7]))) if type(item) is list else None
-    if is_named is None or item[0].bit_length() > _VERSION_BITS:
+    if (is_named := names_machine(item)) is None:
         return None
-    if type(item[-1]) is str and len(item) == 5:
-        is_key = 0 < len(item[4]) <= _LONGEST_KEY
-        return Call(item[0], item[1], item[2], item[3], key=item[4]) if is_key else None
+    if is_named and len(item) == 5:
+        return Call(item[0], item[1], item[2], item[3], key=item[4])
     return Call(item[0], item[1], item[2], item[3] if is_named else None, once=item[3 + is_named :])
 
 
@@ -131,9 +119,9 @@ def _call_for(machine: MachineClass, item: Any) -> Call | None:
 
 def check_key(key: str) -> str:
     """Return an idempotency key, or raise TypeError."""
-    if type(key) is not str or not 0 < len(key) <= _LONGEST_KEY:
+    if type(key) is not str or not 0 < len(key) <= LONGEST_KEY:
         raise TypeError(
-            f"expected an idempotency key of 1 to {_LONGEST_KEY} characters, observed {key!a:.80}"
+            f"expected an idempotency key of 1 to {LONGEST_KEY} characters, observed {key!a:.80}"
         )
     text: str = SCALARS[str].encode(key)
     return text

@@ -14,7 +14,6 @@ from dengine_sm.rpc import RpcError, Status
 
 async def list_jobs(node: Node, request: node_pb.ListJobsRequest) -> node_pb.ListJobsResponse:
     """Return a page of tasks or timers."""
-    node.machine_class  # noqa: B018 - refuses another kind of state machine
     _require(request.kind, admin.KINDS)
 
     def read(application: Application) -> node_pb.ListJobsResponse:
@@ -28,15 +27,13 @@ async def list_jobs(node: Node, request: node_pb.ListJobsRequest) -> node_pb.Lis
         raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
 
 
-async def change_jobs(node: Node, request: node_pb.ChangeJobsRequest) -> node_pb.ChangeJobsResponse:
+async def change_jobs(node: Node, request: node_pb.ChangeJobsRequest) -> None:
     """Retry or cancel tasks or timers."""
-    node.machine_class  # noqa: B018 - as above
     _require(request.kind, admin.KINDS)
     _require(request.action, admin.ACTIONS)
     result = await core_of(node).commit_own(admin.order(request.kind, request.action, request.ids))
     if not result.succeeded:
         raise RpcError(Status.INVALID_ARGUMENT, (result.value or b"").decode()[:2000])
-    return node_pb.ChangeJobsResponse()
 
 
 def _require(word: str, known: tuple[str, ...]) -> None:

@@ -1,0 +1,100 @@
+"""The gRPC calls that run the commands and queries of an application."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from dengine_sm._base import tracing
+from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm.application._model.operations import Parsed, Query
+from dengine_sm.application._runtime.read_set import ReadSet
+from dengine_sm.application.failures import CommandFailed, Rejected
+from dengine_sm.application.text import describe, message_of, parse_arguments, shown_result, to_json
+from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import DEngineError
+from dengine_sm.etcd._space import Space
+from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of, read_machine
+from dengine_sm.rpc import RpcError, Status
+from dengine_sm.server._calls import InvalidRequestError, command_result
+
+T = TypeVar("T")
+
+
+async def call_machine(
+    node: Node, request: node_pb.CallMachineRequest, space: Space
+) -> node_pb.CallMachineResponse:
+    """Run a command or query by name, with texts as arguments."""
+    operations = node.machine_class.operations
+    if request.query:
+        result = await run_query(node, request.query)
+        return node_pb.CallMachineResponse(result=command_result(result))
+    if not request.name:
+        return node_pb.CallMachineResponse(text=describe(node.machine_class))
+    call: Any = operations.get(request.name)
+    if call is None:
+        known = ", ".join(operations)
+        raise InvalidRequestError(f"no command or query {request.name!r}: expected {known}")
+    if request.only_query and not isinstance(call, Query):
+        raise InvalidRequestError(f"{request.name!r} is a command, and may change the state")
+    try:
+        arguments = parse_arguments(call, request.arguments)
+        if isinstance(call, Query):
+            text = await show_query(
+                node, call, arguments, lambda one: to_json(shown_result(call, one))
+            )
+        else:
+            if space.is_limited:
+                space.admit(request.ByteSize())
+            result = await node.execute(call, Parsed(arguments))
+            try:
+                text = to_json(shown_result(call, result))
+            except TypeError as exc:
+                text = f"the command is committed, but its result has no JSON: {exc}"
+                raise RpcError(Status.INTERNAL, text) from exc
+    except Rejected as exc:
+        text = "its fields have no JSON"
+        with suppress(TypeError, ValueError):
+            text = message_of(exc)
+        raise InvalidRequestError(f"{type(exc).__name__}: {text}") from exc
+    except CommandFailed as exc:
+        text = f"{type(exc).__name__}: {exc}\n{exc.traceback[-1000:]}"
+        raise InvalidRequestError(text) from exc
+    except TypeError as exc:
+        raise InvalidRequestError(f"{request.name}: {exc}") from exc
+    return node_pb.CallMachineResponse(text=text)
+
+
+async def watch_query(node: Node, query: bytes, call: Any) -> None:
+    """Send what an encoded query returns, and again whenever that has changed."""
+    sent, read = None, ReadSet()
+    while True:
+        index = node.last_applied.index
+        if sent is None or await read_machine(node, lambda one: one.has_changed(read)):
+            result = await run_query(node, query, read)
+            if result != sent:
+                await call.send(command_result(sent := result))
+        await core_of(node).applier.wait_applied(index + 1)
+
+
+async def run_query(node: Node, query: bytes, read: ReadSet | None = None) -> ApplyResult:
+    """Run an encoded query; return what it returned or raised, encoded as for a command."""
+    node.machine_class  # noqa: B018 - raises at once unless the node runs
+    try:
+        return await read_machine(node, lambda application: application.answer_query(query, read))
+    except TypeError as exc:
+        raise InvalidRequestError(str(exc)) from exc
+
+
+async def show_query(node: Node, call: Any, arguments: list[Any], show: Callable[[Any], T]) -> T:
+    """Run a query whose arguments were made from text; `show` gets its result, in a thread."""
+    try:
+        return await read_machine(
+            node, tracing.bound(lambda one: show(one.run_query(call, [Parsed(arguments)], {})))
+        )
+    except Exception as exc:
+        if isinstance(exc, DEngineError) and not isinstance(exc, CommandFailed):
+            raise
+        raise (exc if type(exc) is CommandFailed else call.failure_of(exc)) from None

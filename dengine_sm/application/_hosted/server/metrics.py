@@ -1,0 +1,55 @@
+"""The metrics of an application's commands, queries, timers and tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+
+from dengine_sm._base.histogram import BOUNDS_S
+from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm.application._model.operations import Query
+from dengine_sm.application._runtime.call_metrics import OUTCOMES, CallMetrics, Series
+from dengine_sm.application._runtime.state_machine import Application
+from dengine_sm.node import Node
+from dengine_sm.node._internal import machine_of
+from dengine_sm.server._monitoring import buckets_of
+
+
+def count_queries(node: Node, request: node_pb.ReportQueriesRequest) -> None:
+    """Count the queries that another process has run."""
+    state = machine_of(node).state
+    state.metrics.merge(
+        Series("query", one.name, one.outcome, one.counts[:], one.sum_s)
+        for one in request.queries
+        # The sender may have other code, and the labels must stay bounded.
+        if isinstance(state.newest.operations.get(one.name), Query)
+        and one.outcome in OUTCOMES
+        and len(one.counts) == len(BOUNDS_S) + 1
+    )
+
+
+def metrics(node: Node) -> Iterator[Metric]:
+    """Yield how many calls have ended, and how long they took."""
+    if not isinstance(application := machine_of(node), Application):
+        return
+    series = application.state.metrics.series()
+    totals = {
+        (kind, name): dict.fromkeys(["failed"] if kind == "timer" else OUTCOMES, 0)
+        for name, one in application.state.newest.operations.items()
+        for kind in (["query"] if one.is_read_only else ["command", "timer"])
+    }  # counters begin at 0, because `increase` would miss a first failure otherwise
+    for one in series:
+        totals.setdefault(one[:2], dict.fromkeys(OUTCOMES, 0))[one.outcome] = sum(one.counts)
+    text = "Commands, queries, timers and attempts at tasks that have ended."
+    calls = CounterMetricFamily("dengine_sm_calls", text, labels=["kind", "name", "outcome"])
+    for labels, counts in totals.items():
+        for outcome, count in counts.items():
+            calls.add_metric([*labels, outcome], count)
+    yield calls
+    text, by_name = "How long these calls took.", CallMetrics()
+    by_name.merge(one._replace(outcome="") for one in series)
+    took = HistogramMetricFamily("dengine_sm_call_duration_seconds", text, labels=["kind", "name"])
+    for one in by_name.series():
+        took.add_metric([one.kind, one.name], buckets_of(one.counts), one.sum_s)
+    yield took

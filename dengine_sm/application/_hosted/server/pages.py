@@ -1,0 +1,187 @@
+"""An application as JSON over HTTP; `server/_machine.py` lists the paths, and checks the rights."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
+from functools import partial
+from typing import Any
+from urllib.parse import parse_qsl
+
+from dengine_sm._base import tracing
+from dengine_sm.application import (
+    Application,
+    CommandFailed,
+    DeployPending,
+    IdempotencyKeyReused,
+    Machine,
+    Operation,
+    Rejected,
+)
+from dengine_sm.application._hosted.server import arguments as _arguments
+from dengine_sm.application._hosted.server import dump, openapi
+from dengine_sm.application._hosted.server.calls import show_query
+from dengine_sm.application._inspect import browse, pending_tasks
+from dengine_sm.application._json.exclusions import with_numbers
+from dengine_sm.application._model.operations import Parsed
+from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
+from dengine_sm.node import Node
+from dengine_sm.node._internal import read_machine
+from dengine_sm.rpc._web import Answer, url_query
+from dengine_sm.server._http import (
+    CALLS,
+    JSON,
+    OPENAPI,
+    PREFIX,
+    VIEWS,
+    HttpError,
+    Limits,
+    PageRequest,
+    require_method,
+    require_type,
+)
+
+_LONG_BYTES = 16 << 10
+"""Longer bodies are converted in a thread."""
+
+logger = logging.getLogger("dengine_sm.server")
+
+
+async def answer_page(node: Node, request: PageRequest, limits: Limits) -> Answer:
+    """Run a command or a query, or show the state."""
+    try:
+        return await _answer(node, request, limits)
+    except Rejected as exc:
+        raise _rejection(exc) from exc
+
+
+async def _answer(node: Node, request: PageRequest, limits: Limits) -> Answer:
+    machine, kind, name = node.machine_class, request.kind, request.name
+    if kind in CALLS:
+        if kind == CALLS[False] and name not in machine.operations:
+            machine = await read_machine(node, _newest_class)  # its deploy may be pending
+        call = _operation(machine, kind, name)
+        with tracing.under(tracing.carrier_in(request.headers)):
+            return 200, JSON, await _call(node, call, request, limits)
+    if kind not in (*VIEWS, OPENAPI) or (name and kind != "fields"):
+        known = " ".join([*(f"{one}/NAME" for one in CALLS), OPENAPI, *VIEWS])
+        raise HttpError(404, "NotFound", f"no such page; {PREFIX} has {known}")
+    require_method(request.method, "GET", "HEAD")
+    options = dict(parse_qsl(url_query.get()))
+    if kind == OPENAPI:
+        return 200, JSON, response_of(openapi.document(machine, needs_login=request.needs_login()))
+    if kind == "dump":
+        lines = _dump(node, options.get("prefix", ""))
+        return 200, JSON | {"content-type": "application/x-ndjson"}, lines
+    return 200, JSON, await read_machine(node, _view(kind, name, options.get("after", "")))
+
+
+async def _call(node: Node, call: Any, request: PageRequest, limits: Limits) -> bytes:
+    require_method(request.method, "POST", *(["GET", "HEAD"] if call.is_read_only else []))
+    try:
+        if request.method == "POST":
+            arguments = await _posted(call, request.headers, request.body)
+        else:
+            arguments = _arguments.from_url(call, url_query.get())
+        if call.is_read_only:
+            show = partial(_encode_result, call)
+            return limits.limited(await show_query(node, call, arguments, show))
+        key = request.headers.get("idempotency-key")
+        runner = node if key is None else node.once(_key_in(key))
+        limits.admit(len(request.body))
+        result = await runner.execute(call, Parsed(arguments))
+    except CommandFailed as exc:
+        logger.error("%s failed: %r", call.name, str(exc))  # callers are not told where
+        raise HttpError(500, "CommandFailed", exc.error) from exc
+    except TypeError as exc:
+        raise HttpError(400, "InvalidArguments", exc) from exc
+    try:
+        return _encode_result(call, result)
+    except (TypeError, ValueError, RecursionError) as exc:
+        text = f"the command is committed, but its result has no JSON: {exc}"
+        raise HttpError(500, "InvalidResult", text) from exc
+
+
+async def _dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
+    try:
+        async with aclosing(dump.dump(node, prefix)) as pieces:
+            async for piece in pieces:
+                yield piece
+    except Rejected as exc:  # of a converter or a validator
+        raise _rejection(exc) from exc
+
+
+def _newest_class(application: Application) -> Any:
+    return application.state.newest
+
+
+def _operation(machine: type[Machine], kind: str, name: str) -> Operation[Any, Any, Any]:
+    call = machine.operations.get(name)
+    if call is None:
+        text = f"no command or query {name!r:.80}: expected {', '.join(machine.operations)}"
+        raise HttpError(404, "NotFound", text)
+    if kind != (expected := CALLS[call.is_read_only]):
+        raise HttpError(404, "NotFound", f"{name!r} is at {PREFIX}{expected}/{name}")
+    return call
+
+
+async def _posted(call: Any, headers: Mapping[str, str], body: bytes) -> list[Any]:
+    require_type(headers, "application/json")
+    if url_query.get():
+        raise TypeError("expected the arguments of a POST in its body, not in the URL")
+    if len(body) > _LONG_BYTES:
+        return await asyncio.to_thread(_arguments.from_body, call, body)
+    return _arguments.from_body(call, body)
+
+
+def _key_in(header: str) -> str:
+    """Return an idempotency key, which may be in double quotes."""
+    try:
+        key = header.encode("latin-1").decode()
+    except UnicodeError:
+        raise TypeError("expected an idempotency key in UTF-8") from None
+    return key[1:-1] if len(key) > 1 and key[0] == key[-1] == '"' else key
+
+
+def _view(kind: str, name: str, after: str) -> Callable[[Application], bytes]:
+    def read(application: Application) -> bytes:
+        if kind == "calls":
+            return response_of({"items": application.recent_calls.shown()})
+        with application.state.reading() as scope:
+            try:
+                if kind == "tasks":
+                    return response_of(pending_tasks.tasks(scope, after))
+                if name:
+                    return response_of(browse.page(scope, name, after))
+            except Rejected as exc:
+                raise HttpError(400, "InvalidArguments", exc) from exc
+            return response_of({"items": browse.fields(scope)})
+
+    return read
+
+
+def _encode_result(call: Any, result: Any) -> bytes:
+    body = response_of({"result": json_of(shown_result(call, result))})
+    # Searching the text spares most results the slower walk by their type.
+    has_bool = b"true" in body or b"false" in body
+    exact = with_numbers(call.result_type, result) if has_bool else result
+    return body if exact is result else _encode_result(call, exact)
+
+
+def _rejection(error: Rejected) -> HttpError:
+    kind = type(error)
+    status = (
+        503 if isinstance(error, DeployPending) else 422 if kind is IdempotencyKeyReused else 409
+    )
+    try:
+        found = HttpError(status, kind.__name__, message_of(error))
+        fields = shown_fields(error).items()
+        found.body["fields"] = {name: json_of(one) for name, one in fields if name != "message"}
+        if isinstance(error, IdempotencyKeyReused) and not error.outcome_known:
+            found.body["fields"] = {"outcome_known": False}
+        response_of(found.body)
+    except Exception as exc:  # its fields have other values than it declares
+        return HttpError(500, "CommandFailed", f"{kind.__name__}: {exc}")
+    return found

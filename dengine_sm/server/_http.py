@@ -1,0 +1,128 @@
+"""What the HTTP routes of all machines share: their limits, and their errors as JSON."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+
+import attrs
+
+from dengine_sm._base.json_text import dumps
+from dengine_sm.errors import (
+    CommitLogError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    QueryError,
+    UnsupportedError,
+)
+from dengine_sm.etcd._space import Space, is_disk_full
+from dengine_sm.rpc import RpcError, Status
+
+PREFIX = "/machine/"
+CALLS = ("commands", "queries")
+VIEWS = ("fields", "calls", "tasks", "dump")
+OPENAPI = "openapi.json"
+JSON = {
+    "content-type": "application/json",
+    "cache-control": "no-store",
+    "x-content-type-options": "nosniff",
+}
+ASKS_FOR_LOGIN = {"www-authenticate": 'Basic realm="dengine-sm", charset="UTF-8"'}
+
+logger = logging.getLogger("dengine_sm.server")
+
+
+class HttpError(Exception):
+    """Ends a request with a status and a JSON body."""
+
+    def __init__(self, status: int, kind: str, message: object, **headers: str) -> None:
+        self.status, self.headers = status, headers
+        self.body = {"error": kind, "message": str(message), "fields": {}}
+
+
+@attrs.frozen
+class PageRequest:
+    """A request for `/machine/KIND/NAME`, whose user has the right to it."""
+
+    method: str
+    kind: str
+    name: str
+    headers: Mapping[str, str]
+    body: bytes
+    needs_login: Callable[[], bool]
+    """Tells whether the server authenticates its users."""
+
+
+@attrs.frozen
+class Limits:
+    """The quota of the state, and the longest answer."""
+
+    _space: Space
+    _max_answer_bytes: int
+
+    def admit(self, size: int) -> None:
+        """Refuse a command while the quota is used up."""
+        if self._space.is_limited:
+            try:
+                self._space.admit(size)
+            except RpcError as exc:
+                raise HttpError(507, "NoSpace", exc.message) from exc
+
+    def limited(self, answer: bytes) -> bytes:
+        """Return an answer, unless it is too long."""
+        if len(answer) > self._max_answer_bytes:
+            text = f"the answer has {len(answer)} bytes, expected at most {self._max_answer_bytes}"
+            raise HttpError(400, "AnswerTooLarge", f"{text}: ask for less")
+        return answer
+
+
+def json_line(data: object) -> bytes:
+    """Encode a line of JSON."""
+    return dumps(data, ensure_ascii=True).encode() + b"\n"
+
+
+def require_method(method: str, *allowed: str) -> None:
+    """Refuse a request with any other method."""
+    if method not in allowed:
+        text = ", ".join(allowed)
+        raise HttpError(405, "MethodNotAllowed", f"expected {text}", allow=text)
+
+
+def require_type(headers: Mapping[str, str], expected: str) -> None:
+    """Refuse a request with another content type."""
+    # A form cannot send our types, and a script of another site would have to ask first.
+    if headers.get("content-type", "").partition(";")[0].strip().lower() != expected:
+        raise HttpError(415, "UnsupportedMediaType", f"expected Content-Type: {expected}")
+
+
+def brief_text(error: QueryError) -> str:
+    """Return the message of a machine's error, which may quote any query, as limited UTF-8."""
+    return str(error)[:4000].encode(errors="backslashreplace").decode()
+
+
+def http_error(error: Exception) -> HttpError:
+    """Return an exception as a status and a body."""
+    match error:
+        case HttpError():
+            return error
+        case QueryError():
+            return HttpError(400, "QueryError", brief_text(error))
+        case UnsupportedError():
+            return HttpError(501, "Unsupported", error)
+        case RpcError(status=Status.UNAUTHENTICATED):
+            return HttpError(401, "Unauthenticated", error.message, **ASKS_FOR_LOGIN)
+        case RpcError(status=Status.PERMISSION_DENIED):
+            return HttpError(403, "PermissionDenied", error.message)
+        case RpcError(status=Status.RESOURCE_EXHAUSTED):
+            return HttpError(429, "TooManyRequests", error.message)
+        case CommitLogError() if is_disk_full(error):
+            return HttpError(507, "NoSpace", error)
+        case NotRunningError() | CommitLogError():
+            return HttpError(503, "Unavailable", error)
+        case ProposalOutcomeUnknown():
+            return HttpError(504, "OutcomeUnknown", error)
+        case DEngineError():
+            return HttpError(500, "InternalError", error)
+    logger.error("a request for %s failed", PREFIX, exc_info=error)
+    return HttpError(500, "InternalError", f"{type(error).__name__}: {error}")
