@@ -32,8 +32,8 @@ from dengine_sm._backup.schedule import BRIEF_CLOSE_S, CLOSE_S, Schedule
 from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import enforce, survey
 from dengine_sm._base import inputs
+from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm._base.signatures import offered
-from dengine_sm._base.structuring import HIDDEN, masked
 from dengine_sm._base.threads import in_daemon, in_thread
 from dengine_sm.backup import BackupTarget
 from dengine_sm.config import BackupSection, NodeConfig

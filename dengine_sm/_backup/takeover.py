@@ -36,7 +36,7 @@ from dengine_sm._base.format_names import (
     kind_of,
     without_version,
 )
-from dengine_sm._base.structuring import HIDDEN, masked
+from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm.backup import BackupTarget, ObjectExistsError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock

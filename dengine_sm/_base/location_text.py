@@ -1,4 +1,4 @@
-"""The text of a location: its variables, its secrets, and what must not become a new directory.
+"""The text of a location: its variables, and what must not become a new directory.
 
 `_location.py` builds on this. The configuration needs this part before any plugin is loaded.
 """
@@ -53,7 +53,7 @@ def expanded(text: str) -> str:
     try:
         found = inputs.path(text)
     except ValueError as exc:
-        raise ConfigError(str(exc) if shown(text) == text else _refusal(text)) from None
+        raise ConfigError(_refusal(text) if may_hold_password(text) else str(exc)) from None
     return inputs.unquote(found) if inputs.scheme(found) else found
 
 
@@ -139,13 +139,9 @@ def _refusal(text: str) -> str:
     )
 
 
-def shown(text: str) -> str:
-    """Return a path, a URL or addresses for a message; of one with a secret, only the start."""
-    if inputs.scheme(text) and not re.search("[@?=]", text):
-        return text
-    if found := re.match(r"[\w+.:-]+://", text):
-        return f"{found[0]}..."
-    return "..." if _form_of(text, _ADDRESS_FORMS) else text
+def may_hold_password(text: str) -> bool:
+    """Tell whether a text looks like the address of a database, which no message may quote."""
+    return bool(_form_of(text, _ADDRESS_FORMS))
 
 
 def is_of_a_node(path: Path) -> bool:

@@ -9,7 +9,7 @@ import difflib
 import functools
 import re
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import time, timedelta
 from enum import Enum
@@ -20,6 +20,7 @@ import attrs
 
 from dengine_sm._base import inputs
 from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.password_masking import HIDDEN, observed_text, secrets_in
 from dengine_sm._base.retired_settings import remember, translate, warn_operator
 from dengine_sm.errors import ConfigError
 
@@ -31,15 +32,6 @@ T = TypeVar("T")
 _WITH_UNIT = ("_bytes", "_s", "_ms")
 _WAIT = re.compile("timeout|wait|poll|retry")
 """Names of settings that cannot sensibly be months."""
-HIDDEN = "<hidden>"
-_SECRET_NAME = re.compile(r"(password|passwd|passphrase|secret|token|dsn)$", re.IGNORECASE)
-_CREDENTIALS = (
-    r"(?<=://).+(?=@)",
-    r"^[^\s:/@]+:(?!//).+(?=@)",
-    r"(?i)(?:(?<=password=)|(?<=passwd=)|(?<=secret=)|(?<=token=)|(?<=key=)).+",
-    r"(?i)(?<=password =).+",
-)
-"""In URLs with and without a scheme, and in their parameters. Greedy, as users forget to escape."""
 
 
 def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
@@ -65,7 +57,7 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
     except (BaseValidationError, ValueError) as exc:
         described = transform_error(exc, where, _describe)
     problems = []
-    secrets = sorted(_secrets_in(table, cls), key=lambda pair: -len(pair[0]))
+    secrets = sorted(secrets_in(table, cls), key=lambda pair: -len(pair[0]))
     for text in described:
         lines, _, place = text.rpartition(" @ ")
         for secret, shown in secrets:  # validators and converters of plugins quote values
@@ -73,75 +65,6 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
         problems += [f"{place.lstrip('.')}: {one}".removeprefix(": ") for one in lines.split("\n")]
     heading = [f"{len(problems)} problems:"] if len(problems) > 1 else []
     raise ConfigError("\n  - ".join(heading + problems), problems=problems)
-
-
-def masked(value: Any, cls: Any = None) -> Any:
-    """Return a value without its secrets; `cls` is the attrs class that a table stands for."""
-    if isinstance(value, Mapping):
-        return {
-            name: HIDDEN if _is_secret(cls, name, one) else masked(one, _type_of(cls, name))
-            for name, one in value.items()
-        }
-    if isinstance(value, list | tuple):
-        items = [masked(one, cls) for one in value]
-        return items if isinstance(value, list) else tuple(items)
-    if isinstance(value, Path) and (text := masked(str(value))) != str(value):
-        return text
-    if isinstance(value, str):
-        for pattern in _CREDENTIALS:
-            value = re.sub(pattern, HIDDEN, value)
-    return value
-
-
-def _field_of(cls: Any, name: str) -> Any:
-    return attrs.fields_dict(cls).get(name) if cls and attrs.has(cls) else None
-
-
-def _type_of(cls: Any, name: str) -> Any:
-    """Return the attrs class in a field's type, such as that of a list's items."""
-    field = _field_of(cls, name)
-    types = [field.type] if field else []
-    if types and isinstance(types[0], str):
-        with suppress(NameError, TypeError):
-            types = [typing.get_type_hints(cls)[name]]
-    for one in types:  # which grows meanwhile
-        if isinstance(one, type) and attrs.has(one):
-            return one
-        if _collection(one) not in (dict, Mapping):
-            types += typing.get_args(one)
-    return None
-
-
-def _is_secret(cls: Any, name: str, value: Any) -> bool:
-    if value is None or value == "" or isinstance(value, bool):
-        return False
-    field = _field_of(cls, name)
-    return bool((field and field.repr is False) or _SECRET_NAME.search(str(name)))
-
-
-def _secrets_in(value: Any, cls: Any, is_secret: bool = False) -> Iterator[tuple[str, str]]:
-    """Yield the texts that a message must not have, each with its replacement."""
-    if isinstance(value, Mapping | list | tuple) and cls:
-        yield observed_text(value), observed_text(masked(value, cls))
-    if isinstance(value, Mapping):
-        for name, one in value.items():
-            hides = is_secret or _is_secret(cls, name, one)
-            yield from _secrets_in(one, _type_of(cls, name), hides)
-    elif isinstance(value, list | tuple):
-        for one in value:
-            yield from _secrets_in(one, cls, is_secret)
-    elif (shown := HIDDEN if is_secret else masked(value)) != value:
-        if isinstance(value, str):
-            yield f"{value!r:.80}", repr(shown)
-            yield repr(value), repr(shown)
-            for part in () if is_secret else inputs.items(value):
-                yield part, masked(part)
-        if len(str(value)) > 3:  # a shorter one is a part of many words
-            yield str(value), shown
-
-
-def observed_text(value: Any) -> str:
-    return f"observed {masked(value)!r:.80}"
 
 
 @functools.cache

@@ -1,14 +1,12 @@
-"""Configures a plugin with a table of the configuration, and hides the secrets of its URL."""
+"""Configures a plugin with a table of the configuration."""
 
 from __future__ import annotations
 
-import re
 from typing import Any
-from urllib.parse import unquote
 
 import attrs
 
-from dengine_sm._base.structuring import HIDDEN, structure
+from dengine_sm._base.structuring import structure
 from dengine_sm._loader.hooks import (
     Backend,
     LogBackend,
@@ -16,8 +14,6 @@ from dengine_sm._loader.hooks import (
 from dengine_sm.errors import (
     ConfigError,
 )
-
-_SECRETS = r"://(?:[^:@/]*:)?(.+)@|(?i:password|passwd|secret|token|key)=([^&]+)"
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
@@ -34,11 +30,3 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
     if table and not attrs.fields(plug.options):
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
     return structure(plug.options, table or {}, where=where)
-
-
-def without_secrets(text: str, url: str) -> str:
-    """Hide the secrets of a URL in a plugin's message, which may quote any part of the URL."""
-    for secret in filter(None, (one for found in re.findall(_SECRETS, url) for one in found)):
-        for form in filter(None, (secret, unquote(secret), *re.split("[/?#:,@&=]", secret))):
-            text = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", HIDDEN, text)
-    return text

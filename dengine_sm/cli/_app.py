@@ -129,14 +129,9 @@ def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:
 def _without_passwords(text: str, ctx: click.Context) -> str:
     if "://" not in text and "password=" not in text:
         return text
-    from dengine_sm.application._internal import masked_urls
+    from dengine_sm._base.password_masking import masked_error
 
-    # The typed URLs come first, because no pattern finds the end of a password with a space.
-    for url in ctx.meta[_URLS]:
-        if "@" in url or masked_urls(url) != url:
-            for form in (url, repr(url)[1:-1]):
-                text = text.replace(form, f"{inputs.scheme(url)}://...")
-    return re.sub(r"\S+://\S+|\bpassword=\S+", lambda found: masked_urls(found[0]), text)
+    return masked_error(text, ctx.meta[_URLS])
 
 
 def run_async(work: Coroutine[Any, Any, T]) -> T:

@@ -10,7 +10,7 @@ import attrs
 import click
 
 from dengine_sm._base.inputs import printable
-from dengine_sm._base.structuring import HIDDEN, masked
+from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm.cli._app import command, main
 from dengine_sm.cli._output import print_json
 from dengine_sm.cli._target import json_option

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._base.password_masking import masked_urls
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.target import socket_of
 from dengine_sm._locations.parsing import Kind
-from dengine_sm.application._internal import masked_urls
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Target, Use, json_option, machine_option, target_option

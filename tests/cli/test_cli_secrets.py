@@ -16,6 +16,7 @@ from support.applications import application_of, builder, node_of, program
 from support.cli import cli
 
 from dengine_sm import ManualClock, connect
+from dengine_sm._base.password_masking import masked_command
 from dengine_sm.application._inspect import browse, dump, masking
 from dengine_sm.application._tasks import admin
 
@@ -140,7 +141,7 @@ def test_masks_the_credentials_of_a_url_wherever_it_stands(url):
         ]
 
     assert masking.masked(places(url.replace("{}", "LEAK"))) == places(url.replace("{}", MASK))
-    assert "LEAK" not in masking.masked_command("set " + url.replace("{}", "LEAK"))
+    assert "LEAK" not in masked_command("set " + url.replace("{}", "LEAK"))
 
 
 @pytest.mark.parametrize("password", ["a/b", "a@b/c", "a#b?c", 'a"b', "a:b", "12a"])

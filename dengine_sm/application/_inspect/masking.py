@@ -1,54 +1,13 @@
-"""Masks the secrets that names and URLs give away, in JSON data and in text."""
+"""Masks the secrets that names and URLs give away, in JSON data."""
 
 from __future__ import annotations
 
-import re
 from base64 import b64decode, b64encode
 from contextlib import suppress
-from functools import lru_cache
 from typing import Any
 
-from dengine_sm.application._inspect.schema_reader import MASK
+from dengine_sm._base.password_masking import MASK, is_secret_name, masked_urls
 from dengine_sm.application._json.writing import object_or_pairs
-
-_WORDS = (
-    r"(?:passw(?:or)?d|passphrase|passcode|secret|token|credential|authorization|cookie"
-    r"|(?:api|access|account|private|signing|session|ssh)[_-]?key|card[_-]?number"
-    r"|(?<![a-z])(?:pass|pwd?|pin|t?otp|cv[cv]|dsn|jwt|salt|hash(?:e[sd])?)s?(?![a-z]))"
-)
-_USER_INFO = re.compile(
-    r'(:\\?/\\?/)(?:([^\s/:?#["]*:)(?!\d+\\?[/?#])(?:(?!:\\?/\\?/|",)\S)*|[^\s/:?#"]+)(?=@)'
-)
-"""A URL's password, or a user without one, which may be a token. Users forget to escape `@` and
-`/`, so a password ends at the last `@`; only digits before a path are a port.
-"""
-_ESCAPED_USER_INFO = re.compile(r"(?i)(%3A%2F%2F)(?:(?!%2F)[^\s&])+(?=%40)")
-_PARAMETER = re.compile(
-    rf"(?i)((?:{_WORDS}[\w-]{{0,40}}|(?<=[?&;#_-])(?:key|sig|signature|auth))=)"
-    r"""(?:'[^']*'|[^\s&"]+)"""
-)
-_AFTER_WORD = re.compile(rf'(?is)({_WORDS}"\s*:\s*"(?=.))(?:[^"\\]|\\.)*|({_WORDS}).+')
-"""A JSON string with a secret's name. In any other syntax nothing tells where a secret ends, so
-all that follows its name matches.
-"""
-
-
-@lru_cache(1024)
-def is_secret_name(name: str) -> bool:
-    """Tell whether the name of a parameter, field or dict entry suggests a secret."""
-    words = re.sub(r"(?<=[a-z])(?=[A-Z])|[^A-Za-z]+", "_", name)
-    return bool(re.search(_WORDS, words.lower()))
-
-
-def masked_urls(text: str) -> str:
-    """Return text without the credentials in its URLs and connection strings."""
-    text = _ESCAPED_USER_INFO.sub(rf"\1{MASK}", _USER_INFO.sub(rf"\1\2{MASK}", text))
-    return _PARAMETER.sub(rf"\1{MASK}", text)
-
-
-def masked_command(text: str) -> str:
-    """Return a custom machine's command, whose syntax is unknown, without apparent secrets."""
-    return _AFTER_WORD.sub(lambda found: (found[1] or f"{found[2]} ") + MASK, masked_urls(text))
 
 
 def masked(value: Any) -> Any:

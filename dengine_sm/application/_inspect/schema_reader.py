@@ -11,6 +11,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.codec import decode_prefix
+from dengine_sm._base.password_masking import MASK as MASK
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList
 from dengine_sm.application._containers.table import Table
@@ -30,9 +31,6 @@ from dengine_sm.application._types.widening import widened
 from dengine_sm.errors import ConfigError, CorruptionError
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
-
-MASK = "**********"
-"""The text that replaces a secret, as in pydantic."""
 
 _SCALARS = {cls.__name__: codec.decode for cls, codec in SCALARS.items()}
 

@@ -1,0 +1,181 @@
+"""Masks passwords and other secrets in a configuration, in a location, and in any text.
+
+The rules differ with what is known. A configuration or a location is the user's own, so all that
+may be a secret is hidden. Other text is somebody's data, which has to stay readable.
+
+`application/_inspect/masking.py` applies the rules for text to the values of a `Machine`.
+"""
+
+from __future__ import annotations
+
+import re
+import typing
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+import attrs
+
+from dengine_sm._base import inputs
+from dengine_sm._base.location_text import may_hold_password
+
+# A configuration
+
+HIDDEN = "<hidden>"
+_SECRET_NAME = re.compile(r"(password|passwd|passphrase|secret|token|dsn)$", re.IGNORECASE)
+_CREDENTIALS = (
+    r"(?<=://).+(?=@)",
+    r"^[^\s:/@]+:(?!//).+(?=@)",
+    r"(?i)(?:(?<=password=)|(?<=passwd=)|(?<=secret=)|(?<=token=)|(?<=key=)).+",
+    r"(?i)(?<=password =).+",
+)
+"""In URLs with and without a scheme, and in their parameters. Greedy, as users forget to escape."""
+
+
+def masked(value: Any, cls: Any = None) -> Any:
+    """Return a value without its secrets; `cls` is the attrs class that a table stands for."""
+    if isinstance(value, Mapping):
+        return {
+            name: HIDDEN if _is_secret(cls, name, one) else masked(one, _type_of(cls, name))
+            for name, one in value.items()
+        }
+    if isinstance(value, list | tuple):
+        items = [masked(one, cls) for one in value]
+        return items if isinstance(value, list) else tuple(items)
+    if isinstance(value, Path) and (text := masked(str(value))) != str(value):
+        return text
+    if isinstance(value, str):
+        for pattern in _CREDENTIALS:
+            value = re.sub(pattern, HIDDEN, value)
+    return value
+
+
+def _field_of(cls: Any, name: str) -> Any:
+    return attrs.fields_dict(cls).get(name) if cls and attrs.has(cls) else None
+
+
+def _type_of(cls: Any, name: str) -> Any:
+    """Return the attrs class in a field's type, such as that of a list's items."""
+    field = _field_of(cls, name)
+    types = [field.type] if field else []
+    if types and isinstance(types[0], str):
+        with suppress(NameError, TypeError):
+            types = [typing.get_type_hints(cls)[name]]
+    for one in types:  # which grows meanwhile
+        if isinstance(one, type) and attrs.has(one):
+            return one
+        if (typing.get_origin(one) or one) not in (dict, Mapping):
+            types += typing.get_args(one)
+    return None
+
+
+def _is_secret(cls: Any, name: str, value: Any) -> bool:
+    if value is None or value == "" or isinstance(value, bool):
+        return False
+    field = _field_of(cls, name)
+    return bool((field and field.repr is False) or _SECRET_NAME.search(str(name)))
+
+
+def secrets_in(value: Any, cls: Any, is_secret: bool = False) -> Iterator[tuple[str, str]]:
+    """Yield the texts that a message must not have, each with its replacement."""
+    if isinstance(value, Mapping | list | tuple) and cls:
+        yield observed_text(value), observed_text(masked(value, cls))
+    if isinstance(value, Mapping):
+        for name, one in value.items():
+            hides = is_secret or _is_secret(cls, name, one)
+            yield from secrets_in(one, _type_of(cls, name), hides)
+    elif isinstance(value, list | tuple):
+        for one in value:
+            yield from secrets_in(one, cls, is_secret)
+    elif (shown := HIDDEN if is_secret else masked(value)) != value:
+        if isinstance(value, str):
+            yield f"{value!r:.80}", repr(shown)
+            yield repr(value), repr(shown)
+            for part in () if is_secret else inputs.items(value):
+                yield part, masked(part)
+        if len(str(value)) > 3:  # a shorter one is a part of many words
+            yield str(value), shown
+
+
+def observed_text(value: Any) -> str:
+    """Return the part of a message that quotes a refused value."""
+    return f"observed {masked(value)!r:.80}"
+
+
+# A location
+
+_URL_SECRETS = r"://(?:[^:@/]*:)?(.+)@|(?i:password|passwd|secret|token|key)=([^&]+)"
+
+
+def shown_location(text: str) -> str:
+    """Return a path, a URL or addresses for a message; of one with a secret, only the start."""
+    if inputs.scheme(text) and not re.search("[@?=]", text):
+        return text
+    if found := re.match(r"[\w+.:-]+://", text):
+        return f"{found[0]}..."
+    return "..." if may_hold_password(text) else text
+
+
+def without_secrets(text: str, url: str) -> str:
+    """Hide the secrets of a URL in a plugin's message, which may quote any part of the URL."""
+    for secret in filter(None, (one for found in re.findall(_URL_SECRETS, url) for one in found)):
+        for form in filter(None, (secret, unquote(secret), *re.split("[/?#:,@&=]", secret))):
+            text = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", HIDDEN, text)
+    return text
+
+
+# Any text
+
+MASK = "**********"
+"""The text that replaces a secret, as in pydantic."""
+_WORDS = (
+    r"(?:passw(?:or)?d|passphrase|passcode|secret|token|credential|authorization|cookie"
+    r"|(?:api|access|account|private|signing|session|ssh)[_-]?key|card[_-]?number"
+    r"|(?<![a-z])(?:pass|pwd?|pin|t?otp|cv[cv]|dsn|jwt|salt|hash(?:e[sd])?)s?(?![a-z]))"
+)
+_USER_INFO = (
+    r'(:\\?/\\?/)(?:([^\s/:?#["]*:)(?!\d+\\?[/?#])(?:(?!:\\?/\\?/|",)\S)*|[^\s/:?#"]+)(?=@)'
+)
+"""A URL's password, or a user without one, which may be a token. Users forget to escape `@` and
+`/`, so a password ends at the last `@`; only digits before a path are a port.
+"""
+_ESCAPED_USER_INFO = r"(?i)(%3A%2F%2F)(?:(?!%2F)[^\s&])+(?=%40)"
+_PARAMETER = (
+    rf"(?i)((?:{_WORDS}[\w-]{{0,40}}|(?<=[?&;#_-])(?:key|sig|signature|auth))=)"
+    r"""(?:'[^']*'|[^\s&"]+)"""
+)
+_AFTER_WORD = rf'(?is)({_WORDS}"\s*:\s*"(?=.))(?:[^"\\]|\\.)*|({_WORDS}).+'
+"""A JSON string with a secret's name. In any other syntax nothing tells where a secret ends, so
+all that follows its name matches.
+"""
+
+
+@lru_cache(1024)
+def is_secret_name(name: str) -> bool:
+    """Tell whether the name of a parameter, field or dict entry suggests a secret."""
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])|[^A-Za-z]+", "_", name)
+    return bool(re.search(_WORDS, words.lower()))
+
+
+def masked_urls(text: str) -> str:
+    """Return text without the credentials in its URLs and connection strings."""
+    text = re.sub(_ESCAPED_USER_INFO, rf"\1{MASK}", re.sub(_USER_INFO, rf"\1\2{MASK}", text))
+    return re.sub(_PARAMETER, rf"\1{MASK}", text)
+
+
+def masked_command(text: str) -> str:
+    """Return a custom machine's command, whose syntax is unknown, without apparent secrets."""
+    return re.sub(_AFTER_WORD, lambda found: (found[1] or f"{found[2]} ") + MASK, masked_urls(text))
+
+
+def masked_error(text: str, typed_urls: Iterable[str]) -> str:
+    """Return a command's error without passwords; it may quote the URLs on the command line."""
+    # The typed URLs come first, because no pattern finds the end of a password with a space.
+    for url in typed_urls:
+        if "@" in url or masked_urls(url) != url:
+            for form in (url, repr(url)[1:-1]):
+                text = text.replace(form, f"{inputs.scheme(url)}://...")
+    return re.sub(r"\S+://\S+|\bpassword=\S+", lambda found: masked_urls(found[0]), text)
