@@ -18,8 +18,7 @@ from dengine_sm._base.format_names import (
     data_name_in,
     kind_of,
 )
-from dengine_sm._base.structuring import HIDDEN, masked
-from dengine_sm.application._internal import stand_in
+from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._internal import build_as
@@ -32,6 +31,8 @@ VISITOR = "visitor"
 def machine_for(format: str) -> Any:
     """Return what runs the data of a format without the user's code; None if nothing does."""
     if (data_name := data_name_in(format)) is not None:
+        from dengine_sm.application._without_code import stand_in
+
         return stand_in(data_name)
     return "memory" if kind_of(format) is MachineKind.KEY_VALUE else None
 

@@ -1,25 +1,19 @@
-"""Gets the state for `dump`, `export` and `plan`, from a running node or from the history."""
+"""Prints the dump of an application, and reads one from a running node."""
 
 from __future__ import annotations
 
 import http.client
 import json
 import sys
-from collections.abc import Generator, Iterator
-from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from contextlib import closing
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from dengine_sm._history.replay import rows_at
 from dengine_sm._history.source import LogRange
-from dengine_sm.application import Application, Machine
-from dengine_sm.application._internal import dump, schema_reader
 from dengine_sm.cli._output import progress_bar
-from dengine_sm.errors import ClientError, ConfigError, SnapshotError, UnsupportedError
+from dengine_sm.errors import ClientError, UnsupportedError
 from dengine_sm.rpc import _unix
-from dengine_sm.storage._overlay import Overlay
-from dengine_sm.storage._rows import Rows
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -92,29 +86,3 @@ def is_key_value(log_range: LogRange) -> bool:
             f"the data has the format {log_range.format!r}, expected keys and values, or a Machine"
         )
     return log_range.is_key_value
-
-
-def lines_of(log_range: LogRange, machine: Any, scratch: Path, prefix: str) -> Generator[bytes]:
-    """Yield the dump of an application at the end of a log range; its class may be None."""
-    with rows_of(log_range, scratch, machine) as rows:
-        if machine is None or schema_reader.version_in(rows) is None:
-            yield from dump.without_code(rows, log_range.data_name, prefix)
-        else:
-            yield from dump.dump(
-                Application(machine, scratch).state.scope_on(Overlay(rows)), prefix
-            )
-
-
-@contextmanager
-def rows_of(log_range: LogRange, scratch: Path, machine: Any = None) -> Iterator[Rows]:
-    """Replay a log range, and yield its rows. A class, if given, must be that of the data."""
-    if machine is not None and not issubclass(machine, Machine):
-        raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
-    application = None if machine is None else Application(machine, scratch / "state")
-    if application is not None and not application.reads(log_range.format):
-        expected = application.snapshot_format
-        raise SnapshotError(f"the data has the format {log_range.format!r}, expected {expected!r}")
-    with ExitStack() as stack:
-        with progress_bar("reading") as advance:
-            rows = stack.enter_context(rows_at(log_range, scratch, advance, application))
-        yield rows

@@ -14,8 +14,9 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._base.json_text import dumps
+from dengine_sm._base.password_masking import masked_command, masked_urls
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm.application._internal import History, dumps, masked_command, masked_urls
 from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
@@ -156,7 +157,11 @@ def _commits(
     log_range: LogRange, scratch: Path, filters: _Filters, report: Callable[[int], object]
 ) -> Iterator[Found]:
     if log_range.data_name is not None:
-        yield from _of_application(log_range, scratch, filters, report)
+        from dengine_sm.application._hosted.admin.past_rows import described_commits
+
+        if filters.key is not None and filters.field is None:
+            raise click.UsageError("--key: expected --field as well")
+        yield from described_commits(log_range, scratch, report, attrs.asdict(filters))
         return
     is_kv = log_range.is_key_value
     if filters.field is not None or (not is_kv and (filters.commands or filters.key is not None)):
@@ -171,23 +176,6 @@ def _commits(
             calls = _kv_calls(entry.data, filters)
             if calls is not None:
                 yield entry.index, entry.time_ms, {"bytes": len(entry.data), "calls": calls}
-
-
-def _of_application(
-    log_range: LogRange, scratch: Path, filters: _Filters, report: Callable[[int], object]
-) -> Iterator[Found]:
-    from dengine_sm._history.replay import empty_rows, replay
-
-    if filters.key is not None and filters.field is None:
-        raise click.UsageError("--key: expected --field as well")
-    with empty_rows(scratch, report) as rows:
-        replay(rows, log_range.snapshot, ())
-        reader = History(rows, **attrs.asdict(filters))
-        for entry, effect in chain.from_iterable(map(rows.commits, log_range.blocks())):
-            if entry.index > log_range.first.index and (facts := reader.describe(effect)):
-                yield entry.index, entry.time_ms, facts
-        rows.require_complete()
-        reader.check_field()
 
 
 def _of_custom_machine(

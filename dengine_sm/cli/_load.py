@@ -27,7 +27,8 @@ import click
 from click.core import ParameterSource
 
 from dengine_sm._base import inputs
-from dengine_sm._base.location_text import is_of_a_node, shown
+from dengine_sm._base.location_text import is_of_a_node
+from dengine_sm._base.password_masking import shown_location
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import structure
 from dengine_sm._locations.parsing import Kind, parse
@@ -38,7 +39,13 @@ from dengine_sm.cli._backup import write_backup
 from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._loading import import_machine
-from dengine_sm.cli._output import json_fields, open_with_progress, print_json, print_result
+from dengine_sm.cli._output import (
+    json_fields,
+    open_with_progress,
+    print_json,
+    print_result,
+    progress_bar,
+)
 from dengine_sm.cli._resume import ResumeFile
 from dengine_sm.cli._running import hosted_address
 from dengine_sm.cli._target import Target, Use, json_option, machine_option
@@ -303,8 +310,10 @@ def dump(prefix: bytes, at: Moment | None, machine: str | None, ask: Ask) -> Non
         click.echo(f"warning: {advice}", err=True)
     if not _print_state(ask, at, cls, prefix) and prefix:
         if is_location:
-            raise click.UsageError(f"nothing begins with this PREFIX; use --target {shown(text)}")
-        click.echo(f"note: no key or field begins with {shown(text)!r}", err=True)
+            raise click.UsageError(
+                f"nothing begins with this PREFIX; use --target {shown_location(text)}"
+            )
+        click.echo(f"note: no key or field begins with {shown_location(text)!r}", err=True)
 
 
 def _looks_like_location(text: str) -> bool:
@@ -328,7 +337,10 @@ def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
             source = Target(parse(file))
         log_range, scratch = stack.enter_context(read_range(source, None, at))
         if cls is not None or not _dump.is_key_value(log_range):
-            lines = _dump.lines_of(log_range, cls, scratch, os.fsdecode(prefix))
+            from dengine_sm.application._hosted.admin.past_rows import dump_lines
+
+            reading = progress_bar("reading")
+            lines = dump_lines(log_range, scratch, reading, cls, os.fsdecode(prefix))
             return _dump.print_lines(stack.enter_context(closing(lines)))
         has_match = False
         for key, value, ttl_ms in keys_of(log_range, scratch):

@@ -16,8 +16,6 @@ from dengine_sm._base.format_names import (
 )
 from dengine_sm._connect.target import Directory, history_in
 from dengine_sm._locations.parsing import Kind, parse
-from dengine_sm.application import Machine
-from dengine_sm.application._internal import Change, Limits, Plan, plan_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask, node_options
@@ -38,6 +36,8 @@ from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
+    from dengine_sm.application._deploy.plan import Plan
+    from dengine_sm.application._model.binding import Limits
     from dengine_sm.storage._rows import Rows
 
 _SHOWN_PROBLEMS = 20
@@ -64,6 +64,10 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
     Every row that a converter or a new index concerns is checked. Given a .toml file, it also
     checks the limits and the retention there. Exit code 1 if the deploy would fail.
     """
+    from dengine_sm.application import Machine
+    from dengine_sm.application._model.binding import Limits
+    from dengine_sm.application._types.values import Change
+
     if not issubclass(cls := import_machine(machine), Machine):
         raise ConfigError(f"--machine: expected a Machine, observed {cls.__name__}")
     config = ask.target.config() if ask.target.config_file else None
@@ -83,8 +87,9 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
 
 def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
     """Plan on an excerpt of the state; on the whole state only if the plan asks for other rows."""
+    from dengine_sm.application._deploy.plan import plan_of
     from dengine_sm.application._hosted.admin.excerpts import excerpt_of, unless_left_out
-    from dengine_sm.cli._dump import rows_of
+    from dengine_sm.application._hosted.admin.past_rows import rows_at
 
     def check(rows: Rows) -> Plan:
         with progress_display(counts_bytes=False) as shown:
@@ -102,7 +107,8 @@ def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
                 filtered = excerpt_of(log_range, advance)
             if found := unless_left_out(filtered, check):
                 return found
-        return check(stack.enter_context(rows_of(log_range, scratch, cls)))
+        with rows_at(log_range, scratch, progress_bar("reading"), cls) as rows:
+            return check(rows)
 
 
 def _read(stack: ExitStack, ask: Ask, machine: str, data_name: str) -> tuple[LogRange, Path]:

@@ -16,8 +16,9 @@ import attrs
 
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._history.source import LogRange
-from dengine_sm.application._internal import schema_reader, tabular
-from dengine_sm.cli._dump import is_key_value, rows_of
+from dengine_sm.application._hosted.admin.past_rows import rows_at
+from dengine_sm.application._inspect import schema_reader, tabular
+from dengine_sm.cli._dump import is_key_value
 from dengine_sm.cli._load import keys_of
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.errors import StorageError
@@ -49,7 +50,7 @@ def write_database(
             items = ((_text(key), _text(value), ttl_ms) for key, value, ttl_ms in keys)
             tables = [tabular.Flat("keys", columns, items, None)]
         else:
-            rows = stack.enter_context(rows_of(log_range, scratch))
+            rows = stack.enter_context(rows_at(log_range, scratch, progress_bar("reading")))
             machine, version = log_range.data_name, schema_reader.version_in(rows)
             fields = schema_reader.fields_in(rows).values()
             tables = [tabular.flattened(one, written.notes, reveals=reveals) for one in fields]

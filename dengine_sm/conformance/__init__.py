@@ -13,6 +13,7 @@ _log_store/     LogStoreTests, for the store of a shared log
 _backup_target/ BackupTargetTests, for the target of a backup
 _hosts/         the processes and faults with which those two live the life of a node
 _report.py      the result of `dengine-sm conformance`
+_machine_class.py  whether that command checks a `Machine`
 
 `MachineTests`, for a `Machine` class, is in `application/_hosted/conformance/`.
 """

@@ -4,7 +4,7 @@ import json
 import os
 import random
 import uuid
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -32,12 +32,11 @@ from dengine_sm import (
     table,
     task,
 )
-from dengine_sm._history.replay import rows_at
 from dengine_sm._history.shared_log import OnServers
 from dengine_sm._history.source import InDirectory, range_of
 from dengine_sm.application import pending_tasks
-from dengine_sm.application._hosted.admin import excerpts, inspection
-from dengine_sm.cli import _dump, _visit
+from dengine_sm.application._hosted.admin import excerpts, inspection, past_rows
+from dengine_sm.cli import _visit
 from dengine_sm.contract import LogId
 from dengine_sm.log._embedded import reader
 
@@ -190,7 +189,7 @@ def forbidding(*places):
         yield
 
 
-WHOLE_STATE = (_visit, "visiting"), (_dump, "rows_of")
+WHOLE_STATE = (_visit, "visiting"), (past_rows, "rows_at")
 
 
 def output_of(words, where):
@@ -356,7 +355,7 @@ def test_an_excerpt_has_each_row_as_the_state_does_or_refuses_it(tmp_path):
 
     found, refused = excerpts.excerpt_of(present, int), []
 
-    with rows_at(present, tmp_path, int) as rows:
+    with past_rows.rows_at(present, tmp_path, nullcontext(int)) as rows:
         for key, row in rows.scan(b"\1", None):
             try:
                 assert found.get(key) == row

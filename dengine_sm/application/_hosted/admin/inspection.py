@@ -21,7 +21,7 @@ from dengine_sm._base.points_in_time import shown
 from dengine_sm._history.shared_log import OnServers
 from dengine_sm.application import Application, Machine, SchemaError
 from dengine_sm.application._hosted.admin.excerpts import Excerpt, unless_left_out
-from dengine_sm.application._internal import admin
+from dengine_sm.application._tasks import admin
 from dengine_sm.errors import StorageError
 from dengine_sm.node._process_notes import with_live_checks
 from dengine_sm.storage._memory import MemoryEngine

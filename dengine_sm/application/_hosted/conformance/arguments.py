@@ -17,19 +17,18 @@ from hypothesis import reject
 from hypothesis import strategies as st
 
 from dengine_sm.application import Machine, Operation
-from dengine_sm.application._internal import (
-    CONCRETE,
+from dengine_sm.application._types import pydantic_support
+from dengine_sm.application._types.abstract import CONCRETE
+from dengine_sm.application._types.hints import is_alias, unqualified
+from dengine_sm.application._types.structures import structure_for
+from dengine_sm.application._types.values import (
     JSON,
     Model,
     Record,
     Scalar,
     Structure,
-    is_alias,
-    pydantic_support,
-    structure_for,
     type_of,
     unaliased,
-    unqualified,
 )
 
 Strategies: TypeAlias = Mapping[Any, st.SearchStrategy[Any]]

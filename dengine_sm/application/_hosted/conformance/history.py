@@ -22,8 +22,10 @@ import attrs
 
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm.application import Application, Machine
+from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._hosted.conformance.rerun import Batch, Change, Rerun, words_of
-from dengine_sm.application._internal import Changes, OwnRows, calls, effects
+from dengine_sm.application._model.scope import OwnRows
+from dengine_sm.application._runtime import calls, effects
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.contract import ApplyResult, Entry, LogId, SnapshotMetadata

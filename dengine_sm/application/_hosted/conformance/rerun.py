@@ -15,24 +15,18 @@ from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_any, decode_prefix
 from dengine_sm.application import Machine, Table
-from dengine_sm.application._internal import (
-    GROWS_AS_RELEASED,
-    Answer,
-    ArgumentReader,
-    Binding,
-    Changes,
-    Effect,
-    Evaluation,
-    OwnRows,
-    Scheduled,
-    Scope,
-    Watchdog,
-    calls,
-    items_among,
-    layout,
-    migration,
-    notes_of,
-)
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
+from dengine_sm.application._containers.containers import Changes
+from dengine_sm.application._containers.table import items_among
+from dengine_sm.application._model import migration
+from dengine_sm.application._model.binding import Binding
+from dengine_sm.application._model.scope import OwnRows, Scope
+from dengine_sm.application._model.timers import ArgumentReader, Scheduled
+from dengine_sm.application._runtime import calls
+from dengine_sm.application._runtime.effects import Effect, notes_of
+from dengine_sm.application._runtime.executor import Answer, Evaluation
+from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.findings import differ

@@ -26,14 +26,9 @@ from dengine_sm.application._hosted.conformance.arguments import (
     parts_of,
     reusable_classes,
 )
-from dengine_sm.application._internal import (
-    compared,
-    has_fields,
-    is_model,
-    is_record,
-    logger,
-    values_of,
-)
+from dengine_sm.application._runtime.state_machine import logger
+from dengine_sm.application._types.pydantic_support import is_model
+from dengine_sm.application._types.records import compared, has_fields, is_record, values_of
 from dengine_sm.conformance._harness.case import FIRST_TIME_MS, Case
 from dengine_sm.conformance._harness.effect_log import EffectLog
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from operator import methodcaller
 from pathlib import Path
@@ -30,21 +30,13 @@ from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.effect_log import EffectLog
-from dengine_sm.conformance._harness.findings import differ
+from dengine_sm.conformance._harness.findings import MACHINE_PROMISES, differ
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._suite import Fixtures
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine
-
-PROMISES: Mapping[str, str] = {
-    "COMMANDS": "a command returns, or raises Rejected; a query changes nothing",
-    "INVARIANTS": "the invariants hold after every call",
-    "UPGRADE": "an upgrade converts what earlier versions have stored",
-    "HISTORIES": "changed code gives recorded calls their results and changes",
-}
-"""The promises that `MachineTests` checks besides the contract, by their names in reports."""
 
 
 class MachineTests(Fixtures):
@@ -79,7 +71,7 @@ class MachineTests(Fixtures):
         """Return what runs the machine."""
         return functools.partial(Application, self.machine)
 
-    @check(PROMISES["COMMANDS"])
+    @check(MACHINE_PROMISES["COMMANDS"])
     def test_commands_do_not_fail(self, trial: Trial) -> None:
         """Make random calls, look for other exceptions, and note what never succeeded."""
         search = Search(trial, self.machine, self.strategies)
@@ -87,7 +79,7 @@ class MachineTests(Fixtures):
         if never_succeeded := search.never_succeeded():
             trial.properties.append(("never_succeeded", never_succeeded))
 
-    @check(PROMISES["INVARIANTS"])
+    @check(MACHINE_PROMISES["INVARIANTS"])
     def test_invariants_hold(self, trial: Trial) -> None:
         """Make random calls; after each, pass the machine to the methods named `invariant_*`."""
         members = {name: getattr(self, name) for name in dir(self) if name.startswith("invariant_")}
@@ -104,7 +96,7 @@ class MachineTests(Fixtures):
         SnapshotChecks.test_snap_2_a_snapshot_and_the_rest_give_the_whole
     )
 
-    @check(PROMISES["UPGRADE"])
+    @check(MACHINE_PROMISES["UPGRADE"])
     def test_an_upgrade_converts_the_state(self, trial: Trial) -> None:
         """Run commands of each earlier version, go to the newest one, and read every field."""
         *earlier, newest = self.machine.versions.values()
@@ -132,7 +124,7 @@ class MachineTests(Fixtures):
             of_old.subject = Subject(create, trial.subject.survives, of_old.workload)
             of_old.explore(run)
 
-    @check(PROMISES["HISTORIES"])
+    @check(MACHINE_PROMISES["HISTORIES"])
     def test_recorded_results_stay(self, trial: Trial) -> None:
         """Run the calls of recorded histories again, and compare."""
         if not self.histories:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from tempfile import TemporaryFile
 
 from dengine_sm.application import Application
-from dengine_sm.application._internal import dump as dumping
+from dengine_sm.application._inspect import dump as dumping
 from dengine_sm.errors import NotRunningError
 from dengine_sm.files import storage_errors
 from dengine_sm.node import Node

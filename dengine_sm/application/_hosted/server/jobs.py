@@ -6,7 +6,7 @@ import json
 
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Application, Rejected
-from dengine_sm.application._internal import admin
+from dengine_sm.application._tasks import admin
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, read_machine
 from dengine_sm.rpc import RpcError, Status

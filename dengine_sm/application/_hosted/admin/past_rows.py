@@ -1,0 +1,179 @@
+"""An application's rows in its history, for `dump`, `export`, `history`, `plan` and `restore`."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm._history.replay import Report, replay
+from dengine_sm._history.source import LogRange
+from dengine_sm.application import Application, Machine
+from dengine_sm.application._inspect import dump, schema_reader
+from dengine_sm.application._inspect.history import History
+from dengine_sm.application._runtime import effects
+from dengine_sm.application._tasks import admin
+from dengine_sm.contract import Entry, SnapshotMetadata
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, Rows, read_rows
+
+
+class NeedsCodeError(ConfigError):
+    """The state depends on logged calls, which only the application's code can replay."""
+
+
+_OLD_CALLS = (
+    "this part of the history has the calls of release 6286cdb, which need the application's "
+    "code; choose a later moment, or use 'dengine-sm restore --until'"
+)
+
+
+class PastRows:
+    """A `Target` that keeps the rows of an application in a file, and needs none of its code."""
+
+    def __init__(self, database: sqlite3.Connection, report: Report) -> None:
+        self._database, self._report = database, report
+        database.executescript(
+            "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
+            "CREATE TABLE rows (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
+        )
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a row."""
+        found = self._database.execute("SELECT value FROM rows WHERE key = ?", [key]).fetchone()
+        return None if found is None else bytes(found[0])
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range."""
+        query = "SELECT key, value FROM rows WHERE key >= ? AND key < ? ORDER BY key"
+        return self._database.execute(query, [start, stop or b"\xff"])
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Set rows, or delete those with None."""
+        run = self._database.executemany
+        run("DELETE FROM rows WHERE key = ?", ([k] for k, row in changes.items() if row is None))
+        run("REPLACE INTO rows VALUES (?, ?)", (r for r in changes.items() if r[1] is not None))
+
+    async def apply_snapshot_from_file(self, metadata: SnapshotMetadata, path: Path) -> None:
+        """Copy the rows of a snapshot."""
+        if not (path / SNAPSHOT_FILE).exists():
+            raise NeedsCodeError(_OLD_CALLS)
+        for keys, values in read_rows(path / SNAPSHOT_FILE):
+            self.write(dict(zip(keys, values, strict=True)))
+            self._report(sum(map(len, keys + values)))
+            await asyncio.sleep(0)  # Ctrl-C takes effect here
+
+    async def apply_chunk(self, chunk: Sequence[Entry]) -> None:
+        """Write the rows of the accepted effects."""
+        for _ in self.commits(chunk):
+            pass
+
+    def commits(self, chunk: Sequence[Entry]) -> Iterator[tuple[Entry, effects.Effect]]:
+        """Apply entries. While an effect is yielded, the rows are still those before it."""
+        yield from effects.commits(self, self.write, chunk)
+        self._report(sum(len(entry.data) for entry in chunk))
+
+    def require_complete(self) -> None:
+        """Raise `NeedsCodeError` if calls were skipped, and no effect has replaced their rows."""
+        progress = effects.Progress.unpack(self.get(STATE))
+        if progress.has_old_entries and not progress.base:
+            raise NeedsCodeError(_OLD_CALLS)
+
+
+@contextmanager
+def empty_rows(scratch: Path, report: Report) -> Iterator[PastRows]:
+    """Yield an empty target, whose file is in `scratch`."""
+    try:
+        with closing(sqlite3.connect(scratch / "rows")) as database:
+            yield PastRows(database, report)
+    except sqlite3.Error as exc:
+        text = f"{scratch}: cannot keep a copy of the rows: {exc}"
+        raise StorageError(text, path=scratch) from exc
+
+
+@contextmanager
+def rows_at(
+    log_range: LogRange, scratch: Path, reading: AbstractContextManager[Report], machine: Any = None
+) -> Iterator[Rows]:
+    """Yield the rows of an application at the end of a log range.
+
+    Args:
+        log_range: what is replayed.
+        scratch: for a copy of the rows.
+        reading: shows the progress, and ends before the rows are yielded.
+        machine: the class of the data, if known. It runs only for a range that needs its code.
+    """
+    if machine is not None and not issubclass(machine, Machine):
+        raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
+    application = None if machine is None else Application(machine, scratch / "state")
+    if application is not None and not application.reads(log_range.format):
+        expected = application.snapshot_format
+        raise SnapshotError(f"the data has the format {log_range.format!r}, expected {expected!r}")
+    with ExitStack() as stack:
+        with reading as report:
+            stored = stack.enter_context(empty_rows(scratch, report))
+            try:
+                replay(stored, log_range.snapshot, log_range.blocks())
+                stored.require_complete()
+                rows: Rows = stored
+            except NeedsCodeError:
+                if application is None:
+                    raise
+                application.start()
+                stack.callback(application.stop)
+                replay(application, log_range.snapshot, log_range.blocks())
+                rows = application.state.rows
+        yield rows
+
+
+def dump_lines(
+    log_range: LogRange,
+    scratch: Path,
+    reading: AbstractContextManager[Report],
+    machine: Any,
+    prefix: str,
+) -> Generator[bytes]:
+    """Yield the dump of the fields with a prefix; the other arguments are those of `rows_at`."""
+    with rows_at(log_range, scratch, reading, machine) as rows:
+        if machine is None or schema_reader.version_in(rows) is None:
+            yield from dump.without_code(rows, log_range.data_name, prefix)
+        else:
+            scope = Application(machine, scratch).state.scope_on(Overlay(rows))
+            yield from dump.dump(scope, prefix)
+
+
+def described_commits(
+    log_range: LogRange, scratch: Path, report: Report, filters: Mapping[str, Any]
+) -> Iterator[tuple[int, int, dict[str, Any]]]:
+    """Yield position, time and description of the commits that match the filters of `History`."""
+    with empty_rows(scratch, report) as rows:
+        replay(rows, log_range.snapshot, ())
+        reader = History(rows, **filters)
+        for entry, effect in chain.from_iterable(map(rows.commits, log_range.blocks())):
+            if entry.index > log_range.first.index and (facts := reader.describe(effect)):
+                yield entry.index, entry.time_ms, facts
+        rows.require_complete()
+        reader.check_field()
+
+
+def pending_after(
+    log_range: LogRange, timers: Sequence[str], scratch: Path, report: Report
+) -> tuple[LogRange, dict[str, list[dict[str, Any]]]]:
+    """Add an entry that cancels some timers; also return the tasks and timers that are left."""
+    with empty_rows(scratch, report) as rows:
+        replay(rows, log_range.snapshot, log_range.blocks())
+        rows.require_complete()
+        try:
+            added = [admin.cancelling(rows, timers)] if timers else []
+        except ValueError as exc:
+            raise ConfigError(f"--cancel-timer: {exc}") from None
+        replay(rows, None, added)
+        longer = attrs.evolve(log_range, blocks=lambda: chain(log_range.blocks(), added))
+        return longer, admin.pending_in(rows)
