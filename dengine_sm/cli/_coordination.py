@@ -17,10 +17,9 @@ from dengine_sm._base.retries import Backoff
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, main
 from dengine_sm.cli._ask import Ask, node_options
-from dengine_sm.cli._client import answer_no, parse_lease
-from dengine_sm.cli._output import json_fields, print_result
+from dengine_sm.cli._output import answer_no, json_fields, print_result
 from dengine_sm.cli._target import Use, json_option
-from dengine_sm.cli._types import Seconds, WholeSeconds
+from dengine_sm.cli._types import Seconds, WholeSeconds, parse_lease
 from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:

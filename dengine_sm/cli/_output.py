@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn
 
 import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.json_text import dumps
+from dengine_sm.cli import _exit_codes
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -94,3 +95,24 @@ def open_with_progress(file: Path) -> Iterator[BinaryIO]:
     """Open a file to read it once; a terminal shows how far that is."""
     with progress_display() as shown, shown.open(file, "rb", description="reading") as stream:
         yield stream
+
+
+def answer_no(reason: str) -> NoReturn:
+    """End with the exit code that says no."""
+    click.echo(reason, err=True)
+    raise click.exceptions.Exit(_exit_codes.NEGATIVE)
+
+
+def print_flat(answer: dict[str, Any], as_json: bool) -> None:
+    """Print nested facts as JSON, or as a table with dotted names."""
+    print_result(as_json, answer, _flat(answer))
+
+
+def _flat(answer: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in answer.items():
+        if isinstance(value, dict):
+            yield from _flat(value, f"{prefix}{name}.")
+        elif isinstance(value, list):  # such as the nodes of a shared log
+            yield from ((prefix + name, item) for item in value)
+        else:
+            yield prefix + name, value

@@ -1,8 +1,9 @@
-"""Types of arguments and options: paths, files that may be pipes, and durations."""
+"""Types of arguments and options: paths, files that may be pipes, durations and leases."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -188,3 +189,10 @@ class WholeSeconds(Seconds):
         if not seconds.is_integer():
             self.fail(f"expected whole seconds, observed {value!r}", param, ctx)
         return int(seconds)
+
+
+def parse_lease(text: str) -> int:
+    """Return the number of a lease, which is written as `etcdctl` does."""
+    if re.fullmatch("(0x)?[0-7]?[0-9a-f]{1,15}", clean := inputs.unquote(text).lower()):
+        return int(clean, 16)
+    raise ValueError(f"expected an ID as 'dengine-sm lease grant' prints it, observed {text!r}")

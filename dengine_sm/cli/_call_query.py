@@ -1,0 +1,90 @@
+"""`call` and `query`: run a command or a query by its name."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from dengine_sm.cli._app import command
+from dengine_sm.cli._ask import Ask, node_options, visitor_option
+from dengine_sm.cli._output import json_fields, print_json
+from dengine_sm.cli._target import Use, json_option
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.errors import ClientError, UnsupportedError
+
+if TYPE_CHECKING:
+    from dengine_sm.client import Client
+
+
+def _utf8(word: str) -> str:
+    try:
+        return os.fsencode(word).decode() if re.search("[\ud800-\udfff]", word) else word
+    except UnicodeError:
+        raise ValueError(f"expected text in UTF-8, observed {os.fsencode(word)!r:.80}") from None
+
+
+@command("dengine-sm call", "dengine-sm call reserve order-1 chair 3 keep=10m")
+@click.argument("name", default="", type=_utf8)
+@click.argument("arguments", nargs=-1, type=_utf8)
+@node_options(Use.WRITE)
+@visitor_option(runs_code=True)
+def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
+    """Run a command or query of an application.
+
+    Prints its result as JSON. Without NAME, it lists what there is. Give arguments in order, or as
+    `name=value`; durations as 10m, 2h or 1.5s; lists, dicts and records as JSON. Negative
+    numbers need their name, or `--` before the arguments.
+    """
+    click.echo(ask(lambda client: client.call(name, *arguments)))
+
+
+@command(
+    "dengine-sm query free chair",
+    "dengine-sm query 'invoice AND paid' --json",
+    "dengine-sm query - < query.bin",
+)
+@click.argument("name", type=_utf8)
+@click.argument("arguments", nargs=-1, type=_utf8)
+@click.option("--eventual", is_flag=True, help="Let a custom machine miss the newest commands.")
+@node_options(Use.READ)
+@visitor_option(runs_code=True)
+@json_option
+def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_json: bool) -> None:
+    """Run a query of an application, or of a custom state machine.
+
+    For an application, it works as `call` does, but refuses a command. For a custom machine, NAME
+    is the whole query, or `-` to read it from stdin, and the answer is printed as it is.
+    """
+    data = sys.stdin.buffer.read() if name == "-" else name.encode()
+    consistency = ReadConsistency.EVENTUAL if eventual else ReadConsistency.LINEARIZABLE
+
+    async def run(client: Client) -> str | bytes:
+        refusal = None
+        if not eventual and name != "-":
+            try:
+                return await client.call(name, *arguments, only_query=True)
+            except ClientError as exc:
+                # The server checks roles first, and a custom machine's readers have no `call:`.
+                if exc.code not in ("NOT_FOUND", "PERMISSION_DENIED"):
+                    raise
+                if arguments and exc.code == "NOT_FOUND":
+                    raise UnsupportedError(f"{exc}; a custom query is one word, in quotes") from exc
+                refusal = exc if exc.code == "PERMISSION_DENIED" else None
+        if arguments:
+            raise refusal or click.UsageError("expected a custom query as one word, in quotes")
+        try:
+            return await client.query_bytes(data, consistency=consistency)
+        except ClientError as exc:
+            raise refusal or exc from None
+
+    answer = ask(run)
+    if isinstance(answer, str):
+        click.echo(answer)  # an application's result is JSON already
+    elif as_json:
+        print_json(json_fields(answer=answer))
+    else:
+        click.echo(answer, nl=sys.stdout.isatty())

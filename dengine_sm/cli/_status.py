@@ -1,0 +1,59 @@
+"""`status`: describes a node, or the data of a stopped one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dengine_sm._locations.parsing import Kind
+from dengine_sm.cli._app import command
+from dengine_sm.cli._ask import Ask, node_options
+from dengine_sm.cli._output import print_flat
+from dengine_sm.cli._target import Use, json_option
+
+
+@command("dengine-sm status --json", "dengine-sm status --target data/")
+@node_options(Use.READ)
+@json_option
+def status(ask: Ask, as_json: bool) -> None:
+    """Describe a node; of a shared log, also its live nodes; of a stopped node, its data."""
+    found = ask(lambda client: client.status()) if ask.target.kind is Kind.SERVERS else _status(ask)
+    machine = found["machine"] or {}
+    if "building" in machine and not as_json:
+        machine["building"] = [f"index {name}" for name in machine["building"]]
+    if "deploy_progress" in machine and not as_json:
+        machine["deploy_progress"] = [*map(_progress_line, machine["deploy_progress"])]
+    for kind in () if as_json else machine.keys() & {"tasks", "timers"}:
+        machine[kind] = _job_lines(machine[kind])
+    print_flat(found, as_json)
+
+
+def _status(ask: Ask) -> dict[str, Any]:
+    from dengine_sm.cli import _visit
+    from dengine_sm.cli._loading import MissingCodeError
+
+    try:
+        found = ask(lambda client: client.status(), lambda data: data.status())
+    except MissingCodeError as exc:
+        return _visit.describe(ask.target, exc.format)
+    if found["machine"]:
+        found["machine"] = _visit.with_starting_nodes(found["machine"], ask.target)
+    if ask.has_read_copy:
+        return _visit.of_copy(found, ask.target.data())
+    return _visit.without_visitor(found)
+
+
+def _progress_line(check: dict[str, Any]) -> str:
+    by = f"node {check['node']}" if "node" in check else f"process {check['process']}"
+    return f"{check['field']}: {by} has checked {check['checked']} of {check['rows']} rows"
+
+
+def _job_lines(jobs: dict[str, Any]) -> list[str]:
+    """Summarize tasks or timers, with the states that their lists show."""
+    if "states" not in jobs:  # a node of 0.3.0
+        error = f", such as {jobs['error']:.200}" if "error" in jobs else ""
+        return [f"{jobs['pending']} pending, {jobs['failing']} of them failing{error}"]
+    lines = [", ".join(f"{count} {state}" for state, count in jobs["states"].items())]
+    lines += ["{state}: {name} {id}: {error:.200}".format_map(one) for one in jobs["examples"]]
+    if names := jobs.get("waiting_for_code"):
+        lines.append(f"waiting for code: {names}")
+    return lines
