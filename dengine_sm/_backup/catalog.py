@@ -110,15 +110,15 @@ class Catalog:
             with suppress(*LOST):
                 yield read()
 
-    def lineage(self, number: int, *, is_brief: bool = False) -> list[Span]:
+    def lineage(self, number: int, *, omits_old_branches: bool = False) -> list[Span]:
         """Return a branch after its ancestors, back to a gap or to one that has expired.
 
-        With `is_brief`, it begins with the branch that has the newest whole snapshot.
+        With `omits_old_branches`, it begins with the branch that has the newest whole snapshot.
         """
         spans = [Span(branch := self.branch(number), self.listings[number], None)]
         with suppress(*LOST):
             while branch.continues_parent and branch.parent in self.listings:
-                if is_brief and self.newest_whole(spans[0]) is not None:
+                if omits_old_branches and self.newest_whole(spans[0]) is not None:
                     break
                 fork, branch = branch.fork, self.branch(branch.parent)
                 spans.insert(0, Span(branch, self.listings[branch.number], fork))

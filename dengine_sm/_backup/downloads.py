@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO
 
 from dengine_sm._backup import layout
-from dengine_sm._backup.retries import Patient
+from dengine_sm._backup.retries import RetryingTarget
 from dengine_sm.backup import BackupTarget
 
 AT_ONCE = 8
@@ -30,7 +30,7 @@ class Downloads:
         scratch: a directory for the ranges that were read.
     """
 
-    def __init__(self, target: Patient, scratch: Path) -> None:
+    def __init__(self, target: RetryingTarget, scratch: Path) -> None:
         self._target, self._scratch = target, scratch
         self._early: dict[str, tuple[threading.Thread, list[bytes]]] = {}
         self._kept: dict[str, tuple[int, int]] = {}

@@ -13,7 +13,7 @@ from dengine_sm._backup import expiry, layout
 from dengine_sm._backup.catalog import LOST, Catalog, Span
 from dengine_sm._backup.layout import Manifest, Parts
 from dengine_sm._backup.merging import Merger
-from dengine_sm._backup.retries import Patient
+from dengine_sm._backup.retries import RetryingTarget
 from dengine_sm._backup.rounds import Rounds
 from dengine_sm._backup.writer import BranchWriter, taken_over
 from dengine_sm.entries import EntryBlock
@@ -55,7 +55,11 @@ class Keeper:
     """
 
     def __init__(
-        self, target: Patient, rounds: Rounds, writer: BranchWriter, wall: Callable[[], float]
+        self,
+        target: RetryingTarget,
+        rounds: Rounds,
+        writer: BranchWriter,
+        wall: Callable[[], float],
     ) -> None:
         self._target, self._rounds, self._wall = target, rounds, wall
         self.branch, self._number, self._log = writer.branch, writer.branch.number, writer.log
@@ -115,7 +119,9 @@ class Keeper:
             own.has_record = True
         self._records[layout.branch_name(self._number)] = self.branch
         self._catalog = Catalog(self._target, listings, self._records)
-        return self._health(self._catalog.lineage(self._number, is_brief=True), is_hurried)
+        return self._health(
+            self._catalog.lineage(self._number, omits_old_branches=True), is_hurried
+        )
 
     def _notice_vanished(self, names: set[str]) -> None:
         if gone := sorted(one for one in self._watched - names if not one.startswith("ends/")):

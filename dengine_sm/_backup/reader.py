@@ -14,7 +14,7 @@ from dengine_sm._backup import layout
 from dengine_sm._backup.catalog import LOST, Catalog, Span
 from dengine_sm._backup.downloads import Downloads
 from dengine_sm._backup.protocols import RealClock
-from dengine_sm._backup.retries import BRIEF_S, READ_S, Patient
+from dengine_sm._backup.retries import BRIEF_S, READ_S, RetryingTarget
 from dengine_sm._backup.targets import open_target
 from dengine_sm._base.format_names import check_known
 from dengine_sm._base.points_in_time import shown
@@ -72,7 +72,7 @@ class InContinuousBackup:
         target: the backup.
         scratch: for downloaded snapshots.
         number: the branch; None for the current one.
-        is_brief: leaves out the branches before the newest whole snapshot.
+        omits_old_branches: leaves out the branches before the newest whole snapshot.
     """
 
     def __init__(
@@ -81,16 +81,16 @@ class InContinuousBackup:
         scratch: Path,
         number: int | None = None,
         *,
-        is_brief: bool = False,
+        omits_old_branches: bool = False,
     ) -> None:
-        self._target = Patient(target, RealClock(), lambda: BRIEF_S, time.sleep)
+        self._target = RetryingTarget(target, RealClock(), lambda: BRIEF_S, time.sleep)
         self._fetched, self.name = scratch / "fetched", target.name
         self.report: Callable[[int], object] = lambda _: None
         """Is called with the size of each part that `snapshot` downloads."""
         names = self._target.list("")
-        self._target = Patient(target, RealClock(), lambda: READ_S, time.sleep)
+        self._target = RetryingTarget(target, RealClock(), lambda: READ_S, time.sleep)
         self._downloads = Downloads(self._target, scratch)
-        self.is_brief, self._known = is_brief, dict[str, Any]()
+        self.omits_old_branches, self._known = omits_old_branches, dict[str, Any]()
         self._show(names, number)
 
     def _show(self, names: Sequence[str], number: int | None) -> None:
@@ -128,7 +128,7 @@ class InContinuousBackup:
 
     def _lineage(self, number: int) -> list[Span]:
         try:
-            return self.catalog.lineage(number, is_brief=self.is_brief)
+            return self.catalog.lineage(number, omits_old_branches=self.omits_old_branches)
         except ObjectMissingError as exc:
             if layout.list_branches(self._target).get(number) != self._listings[number]:
                 raise self._expired() from exc

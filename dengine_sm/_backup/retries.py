@@ -27,7 +27,7 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
 _SINGLE_DELETES = 8
 
 
-class Patient:
+class RetryingTarget:
     """A `BackupTarget` with both optional methods, which repeats the requests of another.
 
     Args:
@@ -53,7 +53,7 @@ class Patient:
         """So many names keep a `delete_many` short."""
         self._around: Callable[[Callable[[], Any]], Any] = operator.call
 
-    def through(self, around: Callable[[Callable[[], Any]], Any]) -> Patient:
+    def through(self, around: Callable[[Callable[[], Any]], Any]) -> RetryingTarget:
         """Return a target that hands each request to a function, which may do other work first."""
         other = copy.copy(self)
         other._around = around

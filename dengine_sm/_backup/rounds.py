@@ -19,7 +19,7 @@ from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import Note, write_note
 from dengine_sm._backup.protocols import BackupClock, ShippedNode
 from dengine_sm._backup.ranges import KnownRanges
-from dengine_sm._backup.retries import BRIEF_S, Patient
+from dengine_sm._backup.retries import BRIEF_S, RetryingTarget
 from dengine_sm._backup.writer import BranchWriter, OtherWriterError, Source
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm.backup import BackupTarget, ObjectExistsError, ObjectMissingError
@@ -90,9 +90,9 @@ class Rounds:
         return self.abandoned.is_set()
 
     @cached_property
-    def target(self) -> Patient:
+    def target(self) -> RetryingTarget:
         """The target, which may have to be opened."""
-        return Patient(self._open(), self._clock, lambda: self.patience_s, self.pause)
+        return RetryingTarget(self._open(), self._clock, lambda: self.patience_s, self.pause)
 
     def pause(self, seconds: float) -> None:
         """Sleep, unless the node stops waiting for this thread."""

@@ -26,7 +26,7 @@ from dengine_sm._backup.ownership import (
     write_note,
 )
 from dengine_sm._backup.protocols import BackupClock, RealClock, ShippedNode
-from dengine_sm._backup.retries import BRIEF_S, Patient
+from dengine_sm._backup.retries import BRIEF_S, RetryingTarget
 from dengine_sm._backup.rounds import RETRY_S, Rounds
 from dengine_sm._backup.schedule import BRIEF_CLOSE_S, CLOSE_S, Schedule
 from dengine_sm._backup.targets import open_target
@@ -207,7 +207,7 @@ class Shipper:
 
     def _has_objects(self, target: BackupTarget) -> bool:
         pause = partial(self._clock.sleep, wake=threading.Event())
-        target = Patient(target, self._clock, lambda: BRIEF_S, pause)
+        target = RetryingTarget(target, self._clock, lambda: BRIEF_S, pause)
         return bool(list_branches(target, "branches/") or list_branches(target))
 
     async def start(self, format: str) -> None:

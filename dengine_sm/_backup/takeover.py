@@ -25,7 +25,7 @@ from dengine_sm._backup.ownership import (
 )
 from dengine_sm._backup.protocols import RealClock
 from dengine_sm._backup.reader import ExpiredError, InContinuousBackup
-from dengine_sm._backup.retries import BRIEF_S, READ_S, Patient
+from dengine_sm._backup.retries import BRIEF_S, READ_S, RetryingTarget
 from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import BranchWriter, Source, survey
 from dengine_sm._base import inputs
@@ -49,12 +49,12 @@ logger = logging.getLogger("dengine_sm.backup")
 
 def has_backup(target: BackupTarget) -> bool:
     """Tell whether a target has any object of a backup; an outage raises."""
-    target = _patient(target, BRIEF_S)
+    target = _retrying(target, BRIEF_S)
     return bool(layout.list_branches(target, "branches/") or layout.list_branches(target))
 
 
-def _patient(target: BackupTarget, patience_s: float) -> Patient:
-    return Patient(target, RealClock(), lambda: patience_s, time.sleep)
+def _retrying(target: BackupTarget, patience_s: float) -> RetryingTarget:
+    return RetryingTarget(target, RealClock(), lambda: patience_s, time.sleep)
 
 
 class Takeover:
@@ -76,7 +76,7 @@ class Takeover:
 
     def __init__(self, target: BackupTarget, scratch: Path, progress: Callable[[], None]) -> None:
         self._target, self._scratch, self._progress = target, scratch, progress
-        self._backup = InContinuousBackup(target, scratch, is_brief=True)
+        self._backup = InContinuousBackup(target, scratch, omits_old_branches=True)
         self._last = LogId.ZERO
         """The last entry that was read."""
         self._first_format = ""
@@ -90,7 +90,7 @@ class Takeover:
 
     def settings(self) -> dict[str, Any]:
         """Return those of the last writer that has left a sound mark; none for 0.4.0."""
-        target = _patient(self._target, READ_S)
+        target = _retrying(self._target, READ_S)
         for number, listing in reversed(self._backup.catalog.listings.items()):
             # A live writer may have replaced the mark that was listed.
             for _ in range(3 * bool(ends := listing.ends)):
@@ -150,7 +150,7 @@ class Takeover:
         fork = self._last.index if parent else 0
         branch = Branch(number, *facts, time.time_ns() // 10**6, self._last, parent, fork)
         try:
-            layout.write_branch(_patient(self._target, READ_S), branch)
+            layout.write_branch(_retrying(self._target, READ_S), branch)
         except ObjectExistsError as exc:
             text = f"{self._target.name}: another instance is taking it over; try again"
             raise ExpiredError(text) from exc
@@ -162,8 +162,8 @@ class Takeover:
                 snapshot = self._backup.fetch(start, directory, lambda _: self._progress())
                 break
             except SnapshotError as exc:
-                if self._backup.is_brief:  # an earlier branch may have a sound one
-                    self._backup.is_brief = False
+                if self._backup.omits_old_branches:  # an earlier branch may have a sound one
+                    self._backup.omits_old_branches = False
                     self._backup.refresh()
                     return self._fetch_snapshot(directory)
                 if start == starts[0]:
@@ -204,7 +204,7 @@ def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
     if not where and HIDDEN in note.target:
         raise ConfigError(f"the secret in {note.target} is not stored; give the URL as --backup")
     with closing(open_target(where or note.target)) as opened:
-        target = _patient(opened, BRIEF_S)
+        target = _retrying(opened, BRIEF_S)
         name = masked(inputs.unquote(where or note.target))
         name = name if inputs.scheme(target.name) else target.name
 

@@ -20,7 +20,7 @@ from dengine_sm._backup.catalog import LOST, Catalog
 from dengine_sm._backup.layout import Branch, Listing
 from dengine_sm._backup.ownership import Decision, Note, Seen, Verdict, decide
 from dengine_sm._backup.ranges import Extent, KnownRanges
-from dengine_sm._backup.retries import Patient
+from dengine_sm._backup.retries import RetryingTarget
 from dengine_sm.backup import BackupTarget, ObjectMissingError
 from dengine_sm.contract import Entry, LogId
 from dengine_sm.entries import EntryBlock
@@ -106,7 +106,7 @@ class BranchWriter:
     """
 
     def __init__(
-        self, target: Patient, source: Source, branch: Branch, end: LogId, found: Listing
+        self, target: RetryingTarget, source: Source, branch: Branch, end: LogId, found: Listing
     ) -> None:
         self._target, self.log, self.branch = target, source.log, branch
         self._settings = source.settings
@@ -123,7 +123,7 @@ class BranchWriter:
 
     @classmethod
     def open(
-        cls, target: Patient, source: Source, earlier: Branch | None, now_ms: int
+        cls, target: RetryingTarget, source: Source, earlier: Branch | None, now_ms: int
     ) -> BranchWriter:
         """Continue the directory's branch, or open a new one.
 
@@ -250,7 +250,7 @@ def _has_vanished(target: BackupTarget, branch: Branch, newest: Branch | None) -
     return newest.backup_id == branch.backup_id and newest.number < branch.number
 
 
-def _listing_near(target: Patient, number: int, index: int) -> Listing:
+def _listing_near(target: RetryingTarget, number: int, index: int) -> Listing:
     """List the marks and snapshots of a branch, and its ranges from one before an index."""
     prefix, names = f"log/{number:08}/", list[str]()
     for back in (64, 64**2, 64**3, index) if target.can_seek else (index,):
@@ -289,7 +289,7 @@ def _compare_end(
     return end, Seen(newest=branch, foreign_index=foreign, has_gap=has_gap)
 
 
-def _shared_entry(target: Patient, log: Path, parent: int, fork: int) -> LogId | None:
+def _shared_entry(target: RetryingTarget, log: Path, parent: int, fork: int) -> LogId | None:
     """Return the id of the entry at a fork, if the local log continues the parent from there."""
     if not parent or (first := first_id(log)).index > fork:
         return None

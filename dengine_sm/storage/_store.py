@@ -41,7 +41,7 @@ _COLLECT_AFTER_MS = 500
 
 logger = logging.getLogger("dengine_sm.storage")
 
-_Halves: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
+_Generations: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
 _OpenViews: TypeAlias = "dict[ref[_StoredView], View | None]"
 """The engine's view for each of ours; None while it is being opened."""
 
@@ -60,8 +60,8 @@ class _RecentRows:
         self._bytes = 0
 
     @property
-    def halves(self) -> _Halves:
-        """Rows for readers: the newer ones, and the older ones."""
+    def generations(self) -> _Generations:
+        """The newer rows and the older ones, for readers; each may take half of the cache."""
         return self._rows, self._older
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -71,7 +71,7 @@ class _RecentRows:
         return [*map(self._rows.get, keys, map(self._older.get, keys))]
 
     def add(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Add rows; the older half goes when there are too many."""
+        """Add rows; the older generation is evicted when there are too many."""
         if _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:  # a copy would hold the interpreter lock
             self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
             return
@@ -102,7 +102,7 @@ class StoredEngine:
         self._rows: Engine | Cataloged = engine
         """What is read and written: the engine, or what keeps a catalog in it."""
         self._recent = _RecentRows()
-        self._readable: _Halves | None = None
+        self._readable: _Generations | None = None
         """Recent rows, where reads look first. None while the engine writes: readers of other
         threads could see a new row, and then an old one.
         """
@@ -309,7 +309,7 @@ class StoredEngine:
             self._readable = None
             self._rows.write(stored)
             self._recent.add(rows)
-            self._readable = self._recent.halves
+            self._readable = self._recent.generations
         except BaseException:
             self._to_seal = None
             raise
