@@ -56,16 +56,8 @@ class ServerPart(Protocol):
 
 
 def part_of(node: Node) -> ServerPart | None:
-    """Return the part of a node's machine, also before the start; None for another kind."""
-    machine = machine_of(node)
-    return part_in(core_of(node).source.sample() if machine is None else machine)
-
-
-def part_in(owner: object) -> ServerPart | None:
-    """Return the part of a state machine or of a `Machine` class; None for anything else."""
-    service = attribute(owner, "__service__")
-    part: ServerPart | None = service() if service else None
-    return part
+    """Return the part of a node's machine; None for another kind, and before the start."""
+    return _part_in(machine_of(node))
 
 
 def required_part(node: Node) -> ServerPart:
@@ -77,6 +69,12 @@ def required_part(node: Node) -> ServerPart:
         NotRunningError: the node does not run.
         UnsupportedError: it runs another kind of machine.
     """
-    if (part := part_in(node.machine_class)) is None:
+    if (part := _part_in(node.machine_class)) is None:
         raise UnsupportedError(f"{core_of(node).source.name!r} is no Machine")
+    return part
+
+
+def _part_in(owner: object) -> ServerPart | None:
+    service = attribute(owner, "__service__")
+    part: ServerPart | None = service() if service else None
     return part

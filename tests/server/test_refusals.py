@@ -30,6 +30,7 @@ from dengine_sm import (
     command,
     query,
 )
+from dengine_sm.application import Application
 from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
@@ -262,6 +263,40 @@ async def test_http_routes(served):
 
 
 # The clients
+
+
+class Wrapper:
+    """A third party's machine with `SupportsOperations`, and no private member of ours."""
+
+    def __init__(self, directory):
+        self._inner = Application(Counter, directory)
+
+    def __getattr__(self, name):
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._inner, name)
+
+
+async def test_a_wrapper_of_an_application_has_its_routes(tmp_path):
+    async with (
+        node_of(Wrapper, tmp_path) as node,
+        NodeServer(node) as server,
+        Client(server.address) as client,
+    ):
+        await client.call("add")
+        added = await asyncio.to_thread(fetch, server.address, "/machine/commands/add", "{}")
+
+        assert (added[0], await client.call("total")) == (200, "2")
+
+
+@pytest.mark.parametrize("machine", [Counter, Minimal])
+async def test_the_routes_of_a_machine_are_unavailable_before_the_start(machine, tmp_path):
+    async with NodeServer(node_of(machine, tmp_path)) as server, Client(server.address) as client:
+        status, _ = await asyncio.to_thread(fetch, server.address, "/machine/queries/total")
+        with pytest.raises(ClientError) as refused:
+            await client.call("total")
+
+    assert (status, refused.value.code) == (503, "FAILED_PRECONDITION")
 
 
 async def first(items):
