@@ -22,8 +22,9 @@ from dengine_sm._base import defaults, inputs, location_text
 from dengine_sm._base.defaults import is_given, keeps_defaults
 from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.password_masking import HIDDEN, masked, observed_text
 from dengine_sm._base.retired_settings import Retired, retired
-from dengine_sm._base.structuring import HIDDEN, masked, number_of, observed_text, structure
+from dengine_sm._base.structuring import number_of, structure
 from dengine_sm.errors import ConfigError
 
 ENV_PREFIX = "DENGINE_SM__"

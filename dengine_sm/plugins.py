@@ -14,6 +14,7 @@ The module implements a hook such as `dengine_sm_backends`, and returns its `Bac
 """
 
 from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.password_masking import without_secrets
 from dengine_sm._loader.discovery import (
     BUNDLED_SCHEMES,
     Installed,
@@ -39,7 +40,7 @@ from dengine_sm._loader.hooks import (
     hookimpl,
     hookspec,
 )
-from dengine_sm._loader.options import structure_options, without_secrets
+from dengine_sm._loader.options import structure_options
 
 __all__ = [
     "BUNDLED_SCHEMES",

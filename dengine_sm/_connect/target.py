@@ -20,8 +20,8 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.defaults import ONE_LIMIT, is_given
 from dengine_sm._base.location_text import expanded
 from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.password_masking import masked
 from dengine_sm._base.points_in_time import Moment
-from dengine_sm._base.structuring import masked
 from dengine_sm._locations.log_urls import is_cache, located, with_url
 from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.config import (

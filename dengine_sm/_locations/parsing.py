@@ -21,8 +21,8 @@ from dengine_sm._base.location_text import (
     is_address,
     is_of_a_node,
     is_url,
-    shown,
 )
+from dengine_sm._base.password_masking import shown_location as shown
 from dengine_sm.errors import ConfigError
 from dengine_sm.files import is_clutter, storage_errors
 

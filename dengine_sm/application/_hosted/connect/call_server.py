@@ -19,7 +19,7 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
-from dengine_sm.server._calls import run_query
+from dengine_sm.server._part import required_part
 
 
 class CallServer(CommandServer):
@@ -45,7 +45,7 @@ class CallServer(CommandServer):
         result = None
         try:
             with suppress(Exception):
-                result = await run_query(self._node, query)
+                result = await required_part(self._node).run_query(self._node, query)
         finally:
             self._query = None
             self._write(*_answer_for(result))

@@ -22,7 +22,8 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
 from dengine_sm.node._session import until_deployed
-from dengine_sm.server._calls import InvalidRequestError, run_query
+from dengine_sm.server._calls import InvalidRequestError
+from dengine_sm.server._part import required_part
 
 Decode: TypeAlias = Callable[[ApplyResult], object]
 """Converts a result to the caller's type; raises `TypeError` if the two are not compatible."""
@@ -125,7 +126,7 @@ class MachineRouter(Router):
                     partial(query_encoded, self.client, query), query, decode, schema_error
                 )
             try:
-                return await run_query(node, query)
+                return await required_part(node).run_query(node, query)
             except DEngineError as exc:
                 raise as_from_server(exc, writes=False) from exc
 
