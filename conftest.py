@@ -12,7 +12,6 @@ from pathlib import Path
 
 import hypothesis
 import pytest
-from support.effort import EFFORT
 
 # Shells start background jobs with SIGINT ignored, and child processes inherit that. Tests that
 # send Ctrl-C to a program need the default.
@@ -51,7 +50,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave the exhaustive tests to longer runs."""
-    if EFFORT == 1:
+    # `dengine-sm conformance` loads this file in a clone too, where `support` is not on the path.
+    if os.environ.get("DENGINE_SM_EFFORT", "1") == "1":
         left_out = [one for one in items if one.get_closest_marker("exhaustive")]
         items[:] = [one for one in items if not one.get_closest_marker("exhaustive")]
         config.hook.pytest_deselected(items=left_out)

@@ -119,11 +119,6 @@ def pack_commands(
     return magic + zlib.crc32(body).to_bytes(4, "big") + body
 
 
-def has_commands(record: Record) -> bool:
-    """Tell whether a record is one for `unpack_commands`."""
-    return record.kind == "log" and record.data[:4] in _MAGICS
-
-
 def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
     """Return number, times and commands of a record; None if it is not from dengine-sm.
 

@@ -144,7 +144,8 @@ class NodeCore:
     @cached_property
     def traits(self) -> Traits:
         """What kind of machine the node runs."""
-        return traits_of(self.source.sample())
+        machine = self.manager.machine
+        return traits_of(self.source.sample() if machine is None else machine)
 
     @cached_property
     def _schema(self) -> bytes:

@@ -14,7 +14,6 @@ from dengine_sm.log._embedded.segments import (
     create_segment,
     first_id,
     is_unfinished,
-    read_header,
     read_segment,
     segment_paths,
     time_at,
