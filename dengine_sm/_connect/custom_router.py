@@ -57,7 +57,7 @@ class CustomRouter(Router):
         hosting = self.hosting
         if hosting is not None and not hosting.membership.has_commanded:
             hosting.note_command()
-        return await self._retry(partial(self._send, command), may_repeat=False)
+        return await self.retry(partial(self._send, command), may_repeat=False)
 
     async def _send(self, command: bytes, node: Node | None) -> ApplyResult:
         if node is not None and self._has_own_log:  # no connection can break: it needs no session
@@ -113,7 +113,7 @@ class CustomRouter(Router):
             except DEngineError as exc:
                 raise as_from_server(exc, writes=False) from exc
 
-        return await self._retry(ask)
+        return await self.retry(ask)
 
     def _route(self, is_known: bool) -> Node | None:
         election = self.election

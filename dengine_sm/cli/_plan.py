@@ -36,8 +36,7 @@ from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
-    from dengine_sm.application._deploy.plan import Plan
-    from dengine_sm.application._model.binding import Limits
+    from dengine_sm.application._internal import Limits, Plan
     from dengine_sm.storage._rows import Rows
 
 _SHOWN_PROBLEMS = 20
@@ -65,8 +64,7 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
     checks the limits and the retention there. Exit code 1 if the deploy would fail.
     """
     from dengine_sm.application import Machine
-    from dengine_sm.application._model.binding import Limits
-    from dengine_sm.application._types.values import Change
+    from dengine_sm.application._internal import Change, Limits
 
     if not issubclass(cls := import_machine(machine), Machine):
         raise ConfigError(f"--machine: expected a Machine, observed {cls.__name__}")
@@ -87,9 +85,9 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
 
 def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
     """Plan on an excerpt of the state; on the whole state only if the plan asks for other rows."""
-    from dengine_sm.application._deploy.plan import plan_of
     from dengine_sm.application._hosted.admin.excerpts import excerpt_of, unless_left_out
     from dengine_sm.application._hosted.admin.past_rows import rows_at
+    from dengine_sm.application._internal import plan_of
 
     def check(rows: Rows) -> Plan:
         with progress_display(counts_bytes=False) as shown:

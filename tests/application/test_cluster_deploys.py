@@ -18,8 +18,8 @@ from dengine_sm import DeployPending, ManualClock, Rejected
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_DEATHS
 from dengine_sm.application._deploy import peers
-from dengine_sm.application._internal import Limits, periodic, plan_of
-from dengine_sm.application._model import schema_agreement, task_retry_delay, tasks
+from dengine_sm.application._internal import Limits, plan_of
+from dengine_sm.application._model import periodic, schema_agreement, task_retry_delay, tasks
 from dengine_sm.application._model.operations import result_of
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._tasks import scheduler, workers

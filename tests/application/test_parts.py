@@ -26,7 +26,7 @@ from dengine_sm import (
     table,
 )
 from dengine_sm._connect.target import resolve
-from dengine_sm.application._internal import offer_of
+from dengine_sm.application._model.schema_agreement import offer_of
 from dengine_sm.client import BlockingClient
 
 MINUTE = timedelta(minutes=1)

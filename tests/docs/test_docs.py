@@ -38,7 +38,7 @@ BANNED_WORDS = {
     r"park(s|ed|ing)?": "quarantined",
     r"upkeep": "maintenance",
     r"bare instances?": "in-memory instance",
-    r"d706cf8|6286cdb|1602308|601bf51|117e0d6|f783c63": "the release's name in docs/howto/upgrade.md",
+    r"d706cf8|6286cdb|1602308|601bf51|117e0d6|f783c63": "its name in docs/howto/upgrade.md",
 }
 PUBLIC_MODULES = [
     "dengine_sm.plugin_support",

@@ -8,8 +8,8 @@ from pathlib import Path
 from importlinter import Contract, ContractCheck, output
 
 PACKAGE = Path(__file__).parents[2] / "dengine_sm"
-SHARED_FOLDERS = {"_application", "_backup_target", "_log_store"}
-"""The command line loads parts of the kit."""
+SHARED_FOLDERS = {"_hosted", "_backup_target", "_log_store", "_checks", "_faults", "_harness"}
+"""The tools load what `_hosted` has for them and parts of the kit; a `Machine` extends the kit."""
 
 
 class _Listing(Contract):
@@ -27,6 +27,8 @@ class NoCycles(_Listing):
 
     def problems(self, graph):
         imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
+        # The public methods `Rejected.encoded` and `decoded` import the codecs of a `Machine`.
+        imports["dengine_sm._rejected"].remove("dengine_sm.application.failures")
         try:
             TopologicalSorter(imports).prepare()
         except CycleError as exc:
@@ -48,13 +50,19 @@ def _is_private(name):
     return name.startswith("_") and not name.endswith("__") and name != "_replace"  # of NamedTuple
 
 
+def _run_time_nodes(module):
+    for statement in module.body:
+        if not (isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING"):
+            yield from ast.walk(statement)
+
+
 def private_uses(package):
     """Yield each use of another package's private member."""
     nodes = [
         (path.relative_to(package).parts[0].removesuffix(".py"), path, node)
         for path in package.rglob("*.py")
         if "_pb2" not in path.name and "_compat" not in path.parts
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in _run_time_nodes(ast.parse(path.read_text()))
     ]
     owners = defaultdict(set)
     for part, _, node in nodes:

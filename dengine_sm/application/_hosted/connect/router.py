@@ -74,7 +74,7 @@ class MachineRouter(Router):
 
     async def resend(self, send: Callable[[], Awaitable[ApplyResult]]) -> ApplyResult:
         """Return the result of a command that may have run, and that `send` can safely repeat."""
-        return await self._retry(lambda _: send(), is_known=False)
+        return await self.retry(lambda _: send(), is_known=False)
 
     async def execute(
         self, fields: list[Any], key: str, suffix: bytes, is_task: bool
@@ -111,9 +111,7 @@ class MachineRouter(Router):
             except ProposalOutcomeUnknown as exc:  # no session was opened, so nothing was sent
                 raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
 
-        return await until_deployed(
-            partial(self._retry, send, may_repeat=bool(key)), self.timeout_s
-        )
+        return await until_deployed(partial(self.retry, send, may_repeat=bool(key)), self.timeout_s)
 
     async def query(
         self, query: bytes, decode: Decode, schema_error: Exception | None, spent_s: float = 0.0
@@ -130,7 +128,7 @@ class MachineRouter(Router):
             except DEngineError as exc:
                 raise as_from_server(exc, writes=False) from exc
 
-        return await self._retry(ask, spent_s=spent_s)
+        return await self.retry(ask, spent_s=spent_s)
 
     async def _forward(
         self,
@@ -171,7 +169,7 @@ class MachineRouter(Router):
             results = watch_query(self.client.servers, query, apply_result)
             return await self._forward(results.__anext__, query, decode, schema_error)
 
-        first = await self._retry(begin)
+        first = await self.retry(begin)
         assert results is not None
         self._watches.add(results)
         try:
