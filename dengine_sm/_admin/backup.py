@@ -25,9 +25,7 @@ from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
-from dengine_sm.snapshots import (
-    SnapshotStore,
-)
+from dengine_sm.snapshots import SnapshotStore
 
 
 async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[bytes]:

@@ -26,12 +26,7 @@ from dengine_sm.node import _formats
 from dengine_sm.node._directory import reached_in
 from dengine_sm.node._formats import EarlierDirectory, Finding
 from dengine_sm.node._trial_install import NotCheckedError, try_install
-from dengine_sm.snapshots import (
-    ByteStream,
-    PublishedSnapshot,
-    SnapshotStore,
-    describe,
-)
+from dengine_sm.snapshots import ByteStream, PublishedSnapshot, SnapshotStore, describe
 
 
 @attrs.define

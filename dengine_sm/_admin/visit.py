@@ -13,11 +13,7 @@ import attrs
 
 from dengine_sm._admin.recover import scratch_for
 from dengine_sm._backup.ownership import read_note
-from dengine_sm._base.format_names import (
-    MachineKind,
-    data_name_in,
-    kind_of,
-)
+from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
 from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.node import Node, NodeBuilder

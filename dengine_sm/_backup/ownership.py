@@ -15,10 +15,7 @@ import attrs
 
 from dengine_sm._backup.layout import Branch
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.format_names import (
-    as_declared,
-    without_version,
-)
+from dengine_sm._base.format_names import as_declared, without_version
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.files import read_file, storage_errors, write_file
 

@@ -16,13 +16,7 @@ import attrs
 from dengine_sm._backup import layout
 from dengine_sm._backup.catalog import LOST
 from dengine_sm._backup.layout import Branch
-from dengine_sm._backup.ownership import (
-    Note,
-    place_of,
-    read_note,
-    takeover_note,
-    write_note,
-)
+from dengine_sm._backup.ownership import Note, place_of, read_note, takeover_note, write_note
 from dengine_sm._backup.protocols import RealClock
 from dengine_sm._backup.reader import ExpiredError, InContinuousBackup
 from dengine_sm._backup.retries import BRIEF_S, READ_S, RetryingTarget

@@ -11,11 +11,7 @@ from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
 
-from dengine_sm.errors import (
-    SnapshotFormatError,
-    StorageFormatError,
-    UpgradeRequiredError,
-)
+from dengine_sm.errors import SnapshotFormatError, StorageFormatError, UpgradeRequiredError
 
 KEY_VALUE_FORMAT = "kv/3"
 _MACHINE, _CUSTOM = "machine ", "custom machine: "

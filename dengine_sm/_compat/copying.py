@@ -14,12 +14,7 @@ import attrs
 
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.load import backend_source
-from dengine_sm._loader.source import (
-    MachineSource,
-    format_of,
-    install_into,
-    snapshot_into,
-)
+from dengine_sm._loader.source import MachineSource, format_of, install_into, snapshot_into
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine, Survives
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError

@@ -10,9 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from dengine_sm._base.codec import encode
-from dengine_sm._base.format_names import (
-    KEY_VALUE_FORMAT,
-)
+from dengine_sm._base.format_names import KEY_VALUE_FORMAT
 from dengine_sm._history.bolt import Database, Message
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError

@@ -16,13 +16,7 @@ from typing import Protocol
 
 import attrs
 
-from dengine_sm._base.format_names import (
-    MachineKind,
-    as_custom,
-    data_name_in,
-    is_built_in,
-    kind_of,
-)
+from dengine_sm._base.format_names import MachineKind, as_custom, data_name_in, is_built_in, kind_of
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.archive import open_backup, unpack_backup

@@ -17,13 +17,7 @@ from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
 from dengine_sm._base.places import raised_at
 from dengine_sm._loader import hooks
-from dengine_sm._loader.hooks import (
-    GROUP,
-    Backend,
-    BackupBackend,
-    CliCommand,
-    LogBackend,
-)
+from dengine_sm._loader.hooks import GROUP, Backend, BackupBackend, CliCommand, LogBackend
 from dengine_sm.errors import (
     BackendConflictError,
     BackendLoadError,

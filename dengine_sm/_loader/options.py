@@ -7,13 +7,8 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.structuring import structure
-from dengine_sm._loader.hooks import (
-    Backend,
-    LogBackend,
-)
-from dengine_sm.errors import (
-    ConfigError,
-)
+from dengine_sm._loader.hooks import Backend, LogBackend
+from dengine_sm.errors import ConfigError
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:

@@ -9,15 +9,11 @@ from typing import Any
 from dengine_sm._base.places import defined_at
 from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
 from dengine_sm._loader.capabilities import check_capabilities
-from dengine_sm.contract import (
-    StateMachine,
-)
+from dengine_sm.contract import StateMachine
 from dengine_sm.errors import ContractViolationError
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.store import LogStore
-from dengine_sm.storage.engine import (
-    SupportsSharedReaders,
-)
+from dengine_sm.storage.engine import SupportsSharedReaders
 
 _STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
     "name": ("text that is not empty", lambda one: isinstance(one, str) and one != ""),

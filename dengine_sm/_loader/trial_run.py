@@ -20,10 +20,7 @@ from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import awaited
 from dengine_sm._loader.capabilities import length_of
-from dengine_sm._loader.source import (
-    format_of,
-    install_into,
-)
+from dengine_sm._loader.source import format_of, install_into
 from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
 from dengine_sm.contract import (
     Entry,

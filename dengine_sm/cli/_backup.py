@@ -13,10 +13,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
-from dengine_sm._base.format_names import (
-    MachineKind,
-    kind_of,
-)
+from dengine_sm._base.format_names import MachineKind, kind_of
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.cli import _exit_codes

@@ -8,11 +8,7 @@ import attrs
 
 from dengine_sm._base import inputs
 from dengine_sm._base.defaults import is_given
-from dengine_sm._base.format_names import (
-    MachineKind,
-    as_declared,
-    kind_of,
-)
+from dengine_sm._base.format_names import MachineKind, as_declared, kind_of
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._loader.load import ON
 from dengine_sm.config import NodeConfig, StateMachineSection

@@ -11,9 +11,7 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._base.format_names import (
-    application_format,
-)
+from dengine_sm._base.format_names import application_format
 from dengine_sm._connect.target import Directory, history_in
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.cli import _exit_codes

@@ -24,7 +24,7 @@ from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._loading import import_machine, machine_of_stopped
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._running import noting_address
-from dengine_sm.cli._service import (
+from dengine_sm.cli._systemd_and_logging import (
     LEVELS,
     feed_watchdog,
     notify,

@@ -18,11 +18,7 @@ import click
 from dengine_sm._admin.restore import restore_range
 from dengine_sm._admin.visit import VISITOR, machine_for, visiting, visiting_in_place
 from dengine_sm._base.defaults import is_given
-from dengine_sm._base.format_names import (
-    MachineKind,
-    data_name_in,
-    kind_of,
-)
+from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment

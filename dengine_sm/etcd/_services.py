@@ -32,7 +32,7 @@ from dengine_sm.etcd._kv import (
     transaction_of,
 )
 from dengine_sm.etcd._large_responses import LongAnswers, repeats_keys, transact_and_read
-from dengine_sm.etcd._recipes import Recipes
+from dengine_sm.etcd._lock_and_election import Recipes
 from dengine_sm.etcd._snapshot import snapshot
 from dengine_sm.etcd._store import Store, number_of, value_of
 from dengine_sm.etcd._watch import WatchStream

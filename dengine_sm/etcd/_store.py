@@ -11,7 +11,7 @@ from dengine_sm.errors import UnsupportedError
 from dengine_sm.etcd._commands import Commands
 from dengine_sm.etcd._errors import error, rejection
 from dengine_sm.etcd._feed import Feed
-from dengine_sm.etcd._space import Space, adds_data
+from dengine_sm.etcd._quota import Space, adds_data
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import (
     Change,

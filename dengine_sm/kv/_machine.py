@@ -13,10 +13,7 @@ import attrs
 
 from dengine_sm._base.codec import decode
 from dengine_sm._base.deprecation import loaded
-from dengine_sm._base.format_names import (
-    KEY_VALUE_FORMAT,
-    MachineKind,
-)
+from dengine_sm._base.format_names import KEY_VALUE_FORMAT, MachineKind
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.traits import Traits
 from dengine_sm.contract import (

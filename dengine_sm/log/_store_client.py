@@ -9,8 +9,8 @@ from typing import TypeVar
 from dengine_sm._base.clock import LogClock
 from dengine_sm._base.threads import in_thread
 from dengine_sm.errors import DataLossError
-from dengine_sm.log._health import Outage
 from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._outage import Outage
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.store import (

@@ -27,9 +27,9 @@ from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._header import Applicant
 from dengine_sm.log._header_keeper import HeaderKeeper
-from dengine_sm.log._health import Outage
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
+from dengine_sm.log._outage import Outage
 from dengine_sm.log._records import Position, Retention
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_exchange import SnapshotExchange

@@ -11,18 +11,10 @@ from contextlib import suppress
 import attrs
 
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.source import (
-    MachineSource,
-)
-from dengine_sm.contract import (
-    StateMachine,
-    Survives,
-)
+from dengine_sm._loader.source import MachineSource
+from dengine_sm.contract import StateMachine, Survives
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import (
-    NotRunningError,
-    SnapshotError,
-)
+from dengine_sm.errors import NotRunningError, SnapshotError
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._rebuild import begin_state

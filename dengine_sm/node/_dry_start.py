@@ -8,9 +8,7 @@ from pathlib import Path
 
 from dengine_sm._backup.shipper import checked_target, is_embedded
 from dengine_sm._base import inputs
-from dengine_sm._base.format_names import (
-    MachineKind,
-)
+from dengine_sm._base.format_names import MachineKind
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.node._core import NodeCore

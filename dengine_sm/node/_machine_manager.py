@@ -13,27 +13,15 @@ from typing import cast
 import attrs
 
 from dengine_sm._base.deprecation import adapter
-from dengine_sm._base.format_names import (
-    as_custom,
-    as_declared,
-    check_readable,
-    is_older,
-)
+from dengine_sm._base.format_names import as_custom, as_declared, check_readable, is_older
 from dengine_sm._base.places import defined_at
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import Capabilities, Renewals, engine_of
 from dengine_sm._loader.source import MachineSource as MachineSource  # plugins import it from here
-from dengine_sm._loader.source import (
-    format_of,
-)
-from dengine_sm.contract import (
-    ApplyResult,
-    LogId,
-    StateMachine,
-    Survives,
-)
+from dengine_sm._loader.source import format_of
+from dengine_sm.contract import ApplyResult, LogId, StateMachine, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     ContractViolationError,
@@ -65,8 +53,8 @@ from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._start_checks import refuse_ahead
 from dengine_sm.node._versions import Versions
 from dengine_sm.snapshots import SnapshotStore
-from dengine_sm.storage._checks import unseal
 from dengine_sm.storage._optional import SupportsSize
+from dengine_sm.storage._seal_and_scrub import unseal
 from dengine_sm.storage._store import directory_bytes
 
 OVERWRITTEN = "the start of a second machine has changed it, against START-2"

@@ -15,10 +15,7 @@ from typing import Self
 
 from dengine_sm._base.clock import Clock
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.source import (
-    MachineSource,
-    as_machine_sees,
-)
+from dengine_sm._loader.source import MachineSource, as_machine_sees
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError

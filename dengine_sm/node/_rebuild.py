@@ -7,29 +7,14 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import NoReturn
 
-from dengine_sm._base.format_names import (
-    as_declared,
-    check_readable,
-)
+from dengine_sm._base.format_names import as_declared, check_readable
 from dengine_sm._base.places import raised_at
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.source import (
-    MachineSource,
-    format_of,
-    formats_of,
-    install_into,
-)
+from dengine_sm._loader.source import MachineSource, format_of, formats_of, install_into
 from dengine_sm._loader.traits import traits_of
-from dengine_sm.contract import (
-    LogId,
-    StateMachine,
-)
-from dengine_sm.errors import (
-    DataLossError,
-    SnapshotError,
-    StorageFormatError,
-)
+from dengine_sm.contract import LogId, StateMachine
+from dengine_sm.errors import DataLossError, SnapshotError, StorageFormatError
 from dengine_sm.files import is_full_disk, remove_directory
 from dengine_sm.log._optional import SupportsBeginning, SupportsVersions
 from dengine_sm.log._version_entries import first_change

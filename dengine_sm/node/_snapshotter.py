@@ -15,11 +15,7 @@ from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._base.ticks import until_tick
 from dengine_sm._loader.capabilities import length_of
-from dengine_sm._loader.source import (
-    MachineSource,
-    as_machine_sees,
-    format_of,
-)
+from dengine_sm._loader.source import MachineSource, as_machine_sees, format_of
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import SnapshotMetadata, StateMachine
 from dengine_sm.errors import (

@@ -5,25 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from dengine_sm._base.deprecation import adapter
-from dengine_sm._base.format_names import (
-    as_declared,
-    check_readable,
-    rename_advice,
-)
+from dengine_sm._base.format_names import as_declared, check_readable, rename_advice
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.source import (
-    MachineSource,
-)
+from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import CACHE_NAME
-from dengine_sm.contract import (
-    LogId,
-    Survives,
-)
-from dengine_sm.errors import (
-    ConfigError,
-    DataLossError,
-)
+from dengine_sm.contract import LogId, Survives
+from dengine_sm.errors import ConfigError, DataLossError
 from dengine_sm.log._optional import SupportsHeader
 from dengine_sm.log.contract import CommitLog, SupportsSegments
 from dengine_sm.node import _formats as formats

@@ -14,10 +14,7 @@ from contextlib import suppress
 
 import attrs
 
-from dengine_sm._base.format_names import (
-    as_declared,
-    is_older,
-)
+from dengine_sm._base.format_names import as_declared, is_older
 from dengine_sm._base.signatures import offered
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown

@@ -10,10 +10,7 @@ import logging
 from collections.abc import Callable
 from itertools import pairwise
 
-from dengine_sm._base.format_names import (
-    as_declared,
-    is_older,
-)
+from dengine_sm._base.format_names import as_declared, is_older
 from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageFormatError, UpgradeRequiredError

@@ -16,7 +16,7 @@ from dengine_sm.errors import (
     QueryError,
     UnsupportedError,
 )
-from dengine_sm.etcd._space import Space, is_disk_full
+from dengine_sm.etcd._quota import Space, is_disk_full
 from dengine_sm.rpc import RpcError, Status
 
 PREFIX = "/machine/"

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from dengine_sm.api import node_pb2 as node_pb
     from dengine_sm.contract import ApplyResult
-    from dengine_sm.etcd._space import Space
+    from dengine_sm.etcd._quota import Space
     from dengine_sm.rpc._web import Answer
     from dengine_sm.server._http import Limits, PageRequest
 

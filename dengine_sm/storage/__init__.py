@@ -5,7 +5,7 @@ _optional.py     the optional members of an engine
 _model.py        compares an engine with a dict
 _store.py        an engine with checksums, a cache, and translated errors
 _catalog.py      proves that a key is absent, with `_pages.py` and `_journal.py`
-_checks.py       finds lost rows: a seal over the files at a start, a scrub after it
+_seal_and_scrub.py  finds lost rows: a seal over the files at a start, a scrub after it
 _shared.py       the same checks for a reader outside the node
 _descriptors.py  opens an engine's files without releasing its locks
 _machine.py      the base class of both machines: opening, failing, closing, snapshots

@@ -12,10 +12,10 @@ from dengine_sm._base.codec import encode
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.errors import CorruptionError, DEngineError, SnapshotError, StorageError
 from dengine_sm.snapshots import write_blocks
-from dengine_sm.storage._checks import CompleteRows
 from dengine_sm.storage._descriptors import StateFiles
 from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._rows import SNAPSHOT_FILE, blocks_of, install_rows
+from dengine_sm.storage._seal_and_scrub import CompleteRows
 from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
 from dengine_sm.storage.engine import Engine, shared_reader_method
 

@@ -24,9 +24,16 @@ from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
 from dengine_sm.storage._catalog import OTHER_ROWS, Cataloged, build_catalog, has_catalog
-from dengine_sm.storage._checks import CompleteRows, mark_open, may_check_later, scrub, seal, unseal
 from dengine_sm.storage._optional import SupportsLateCheck, SupportsSealing
 from dengine_sm.storage._rows import DATA, STATE, look_up_all
+from dengine_sm.storage._seal_and_scrub import (
+    CompleteRows,
+    mark_open,
+    may_check_later,
+    scrub,
+    seal,
+    unseal,
+)
 from dengine_sm.storage.engine import Engine, View
 
 _RECENT_BYTES = 64 << 20

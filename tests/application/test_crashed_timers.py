@@ -22,7 +22,7 @@ from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.application._tasks import admin
 from dengine_sm.application.failures import CommandFailed
-from dengine_sm.cli import _jobs
+from dengine_sm.cli import _tasks_timers
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
@@ -35,7 +35,7 @@ errors = {}
 @pytest.fixture(autouse=True)
 def fresh(monkeypatch):
     monkeypatch.setattr(admin, "_PAGE_ITEMS", 4)
-    monkeypatch.setattr(_jobs, "_IDS_PER_COMMIT", 7)
+    monkeypatch.setattr(_tasks_timers, "_IDS_PER_COMMIT", 7)
     errors.clear()
     errors["ann"] = KeyError
 

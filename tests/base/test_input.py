@@ -18,7 +18,7 @@ from support.shell import Shell
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig, load_config, plugins
 from dengine_sm._base.structuring import structure
 from dengine_sm.application._json.reading import duration as _duration
-from dengine_sm.cli import _service
+from dengine_sm.cli import _systemd_and_logging
 from dengine_sm.cli._output import open_with_progress
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.users import check_password, hash_password
@@ -258,7 +258,7 @@ def test_text_of_users_cannot_forge_a_log_line(form: str, monkeypatch: pytest.Mo
     handlers: list[logging.Handler] = []
     monkeypatch.setattr(logging, "basicConfig", lambda **given: handlers.extend(given["handlers"]))
     monkeypatch.setattr(logging.getLogger("dengine_sm"), "setLevel", lambda _: None)
-    _service.set_up_logging("info", form)
+    _systemd_and_logging.set_up_logging("info", form)
     text = "a\nERROR \x1b[2J\x85\u2028"
     record = logging.makeLogRecord({"msg": text, "exc_info": (ValueError, ValueError(text), None)})
 

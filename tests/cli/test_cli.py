@@ -16,7 +16,7 @@ from support.cli import cli
 
 from dengine_sm import errors
 from dengine_sm.cli import _exit_codes, main
-from dengine_sm.cli._coordination import lease
+from dengine_sm.cli._watch_lock_lease import lease
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMANDS = [

@@ -73,7 +73,7 @@ def replicas(monkeypatch, backend):
         pytest.skip(f"{backend} has no shared readers here")
     loaded, load = [], replica.Replica._load
     monkeypatch.setattr(replica.Replica, "_load", lambda one: loaded.append(1) or load(one))
-    monkeypatch.setattr("dengine_sm.storage._checks._SEALED_BYTES", 0)
+    monkeypatch.setattr("dengine_sm.storage._seal_and_scrub._SEALED_BYTES", 0)
     monkeypatch.setattr(readonly_rows, "_LOOK_S", 0.01)
     return loaded
 

@@ -18,7 +18,7 @@ from dengine_sm.api import client_pb2
 from dengine_sm.client import Client
 from dengine_sm.config import NodeConfig, NodeSection
 from dengine_sm.etcd.messages import pb
-from dengine_sm.log import _health
+from dengine_sm.log import _outage
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Identity, Record, StoreUnavailableError
 from dengine_sm.node import CutOffError, Node
@@ -102,7 +102,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster_of(tmp_path, monkeypatch):
-    monkeypatch.setattr(_health, "_OUTAGE_S", 0)
+    monkeypatch.setattr(_outage, "_OUTAGE_S", 0)
 
     @asynccontextmanager
     async def run(machine="memory"):

@@ -452,7 +452,9 @@ def test_every_command_that_asks_a_node_has_a_row():
 async def test_commands(served, tmp_path, monkeypatch):
     name, address = served
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("dengine_sm.cli._coordination._until_signal", lambda ask, work: ask(work))
+    monkeypatch.setattr(
+        "dengine_sm.cli._watch_lock_lease._until_signal", lambda ask, work: ask(work)
+    )
     (tmp_path / "FILE").write_text('{"op": "put", "key": "k", "value": "v"}\n')
     wrong = {}
     for line, supported in COMMANDS.items():

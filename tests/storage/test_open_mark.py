@@ -1,6 +1,6 @@
 """The mark of an open state is a file that no forked child may keep."""
 
-from dengine_sm.storage._checks import mark_open
+from dengine_sm.storage._seal_and_scrub import mark_open
 
 
 def test_a_closed_mark_does_not_fail_the_hook_of_a_fork(tmp_path):

@@ -25,7 +25,7 @@ SCRUBBED = "the background check has found all rows"
 def small_states_are_sealed(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("dengine_sm.storage._checks._SEALED_BYTES", 0)
+    monkeypatch.setattr("dengine_sm.storage._seal_and_scrub._SEALED_BYTES", 0)
     monkeypatch.setattr("dengine_sm._base.progress._INTERVAL_S", 0)
     caplog.set_level(logging.INFO)
 

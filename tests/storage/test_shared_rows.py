@@ -18,7 +18,7 @@ from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import MemoryEngine
 from dengine_sm.plugins import Backend, find
 from dengine_sm.storage import _catalog, _journal, _pages
-from dengine_sm.storage._checks import may_check_later
+from dengine_sm.storage._seal_and_scrub import may_check_later
 from dengine_sm.storage._shared import CheckedReader
 from dengine_sm.storage._store import StoredEngine
 
@@ -178,7 +178,7 @@ def own_locks(directory):
 async def test_seal_and_sync_release_no_locks_and_readers_break_no_seal(
     tmp_path, backend, monkeypatch
 ):
-    monkeypatch.setattr("dengine_sm.storage._checks._SEALED_BYTES", 0)
+    monkeypatch.setattr("dengine_sm.storage._seal_and_scrub._SEALED_BYTES", 0)
     await add(tmp_path, backend, "chair")
     state = tmp_path / "state-1"
 

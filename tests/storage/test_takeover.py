@@ -16,7 +16,7 @@ from support.polling import until, until_async
 from dengine_sm.errors import DEngineError
 from dengine_sm.node import _machine_manager
 from dengine_sm.storage import _store
-from dengine_sm.storage._checks import may_check_later
+from dengine_sm.storage._seal_and_scrub import may_check_later
 
 sqlite = pytest.importorskip("dengine_sm_sqlite")
 pytestmark = pytest.mark.slow
@@ -47,7 +47,7 @@ asyncio.run(main(Path(sys.argv[1]), sys.argv[2]))
 
 @pytest.fixture(autouse=True)
 def small_states_count_as_large(monkeypatch, caplog):
-    monkeypatch.setattr("dengine_sm.storage._checks._SEALED_BYTES", 0)
+    monkeypatch.setattr("dengine_sm.storage._seal_and_scrub._SEALED_BYTES", 0)
     caplog.set_level(logging.INFO)
 
 

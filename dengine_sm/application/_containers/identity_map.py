@@ -16,6 +16,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers import aliases
+from dengine_sm.application._containers.change_detection import Watch
 from dengine_sm.application._containers.containers import (
     COPIES,
     Changes,
@@ -27,7 +28,6 @@ from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.labels import WRONG_VALUE
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.undo import UndoLog
-from dengine_sm.application._containers.watch import Watch
 from dengine_sm.application._doubts import Doubt, doubt, running_name
 from dengine_sm.storage._overlay import Overlay
 

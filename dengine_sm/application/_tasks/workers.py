@@ -38,10 +38,7 @@ from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
 from dengine_sm.application._types.copies import NewerDataError
 from dengine_sm.application._types.passed_on import origins_for_task
-from dengine_sm.application._types.record_origins import (
-    TASK_ORIGINS,
-    arguments_in,
-)
+from dengine_sm.application._types.record_origins import TASK_ORIGINS, arguments_in
 from dengine_sm.application.failures import DeployPending
 
 _Job: TypeAlias = tuple[Any, list[Any], Carrier]

@@ -18,9 +18,7 @@ import attrs
 
 from dengine_sm._admin.restore import restore
 from dengine_sm._base.clock import ManualClock
-from dengine_sm._base.format_names import (
-    as_declared,
-)
+from dengine_sm._base.format_names import as_declared
 from dengine_sm._loader.source import MachineSource, format_of, snapshot_into
 from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
 from dengine_sm.conformance._harness.driver import Reads

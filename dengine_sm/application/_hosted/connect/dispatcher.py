@@ -9,11 +9,11 @@ from typing import Any
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.loop_thread import too_late
-from dengine_sm._connect.causes import add_cause
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm._connect.dispatcher import Dispatcher
 from dengine_sm._connect.fingerprint import CodeFingerprint
 from dengine_sm._connect.router import FINISH_S, failure
+from dengine_sm._connect.unreachable_log import add_cause
 from dengine_sm.application._hosted.connect.local_reads import LocalReader
 from dengine_sm.application._hosted.connect.router import Decode, MachineRouter
 from dengine_sm.client._client import send_keyed

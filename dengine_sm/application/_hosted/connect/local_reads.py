@@ -29,9 +29,9 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
-from dengine_sm._connect.causes import add_cause
 from dengine_sm._connect.host import Hosting
 from dengine_sm._connect.target import Directory
+from dengine_sm._connect.unreachable_log import add_cause
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Machine
 from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError

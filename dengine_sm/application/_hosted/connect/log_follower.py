@@ -11,9 +11,7 @@ from contextlib import suppress
 from functools import partial
 
 from dengine_sm._base.clock import LogClock, SystemClock
-from dengine_sm._base.format_names import (
-    application_format,
-)
+from dengine_sm._base.format_names import application_format
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute, offered

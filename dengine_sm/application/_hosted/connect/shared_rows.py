@@ -16,7 +16,7 @@ from dengine_sm.errors import StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.plugins import Backend, find, structure_options
-from dengine_sm.storage._checks import may_read_unchecked
+from dengine_sm.storage._seal_and_scrub import may_read_unchecked
 from dengine_sm.storage._shared import CheckedReader
 from dengine_sm.storage.engine import Engine, View, shared_reader_method
 

@@ -14,7 +14,7 @@ from dengine_sm.application.failures import CommandFailed, Rejected
 from dengine_sm.application.text import describe, message_of, parse_arguments, shown_result, to_json
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import DEngineError
-from dengine_sm.etcd._space import Space
+from dengine_sm.etcd._quota import Space
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, read_machine
 from dengine_sm.rpc import RpcError, Status

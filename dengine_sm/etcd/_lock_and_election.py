@@ -18,16 +18,7 @@ from dengine_sm.etcd._feed import Watcher
 from dengine_sm.etcd._kv import check_key, key_value
 from dengine_sm.etcd._store import Store
 from dengine_sm.etcd.messages import pb
-from dengine_sm.kv import (
-    Compare,
-    Delete,
-    GrantLease,
-    KeyValue,
-    Put,
-    PutAnswer,
-    Range,
-    RangeAnswer,
-)
+from dengine_sm.kv import Compare, Delete, GrantLease, KeyValue, Put, PutAnswer, Range, RangeAnswer
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.rpc import RpcError, Status
 

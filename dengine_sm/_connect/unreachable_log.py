@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dengine_sm._connect.target import Directory
 from dengine_sm.errors import ClientError
-from dengine_sm.log._health import noted_cause
+from dengine_sm.log._outage import noted_cause
 
 
 def add_cause(error: BaseException, directory: Directory | None) -> None:
