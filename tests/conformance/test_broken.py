@@ -7,17 +7,16 @@ import re
 import pytest
 from conformance.broken import BROKEN, broken_subject
 from conformance.custom import BANKS
+from conformance.trials import ShortTrial
 
 from dengine_sm.conformance._harness.findings import CLAUSES
-from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BROKEN)
-def test_fails(name, tmp_path, conformance_server):
-    trial = Trial(broken_subject(name), "quick", tmp_path, server=conformance_server)
-    trial.shrinking_s = 0.2
+def test_fails(name, tmp_path, fork_server):
+    trial = ShortTrial(broken_subject(name), tmp_path, fork_server)
     clause = BROKEN[name].clause
 
     with pytest.raises(pytest.fail.Exception, match=rf"^{re.escape(clause)} is broken"):

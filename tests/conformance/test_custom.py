@@ -7,19 +7,23 @@ import re
 import attrs
 import pytest
 from conformance.custom import BANKS, Bank, DurableBank, QueryBank, bank_subject
+from conformance.trials import ShortTrial, with_repeats
 from hypothesis import strategies as st
 
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
+MISTAKES = [name for name in BANKS if BANKS[name].clause]
+REPEATS = ["StoresBytesAsJson", "RoundsInfinity", "RoundsAnyDecimal", "AddsAMonthToAnyDate"]
+"""Like others, they fail on a hostile value of a field, but the search for theirs is long."""
+
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in BANKS if BANKS[name].clause])
-def test_a_mistake_is_found(name, tmp_path, conformance_server):
-    trial = Trial(bank_subject(name), "quick", tmp_path, server=conformance_server)
-    trial.shrinking_s = 0.2
+@pytest.mark.parametrize("name", with_repeats(MISTAKES, REPEATS))
+def test_a_mistake_is_found(name, tmp_path, fork_server):
     bank = BANKS[name]
+    trial = ShortTrial(bank_subject(name), tmp_path, fork_server, bank.finding)
 
     with pytest.raises(pytest.fail.Exception, match=bank.finding):
         CHECKS[bank.clause](None, trial)
@@ -50,8 +54,8 @@ def test_a_sound_machine_passes_with_a_derived_large_state(name, tmp_path):
         ("AuditedBank", "READ-1"),
     ],
 )
-def test_a_sound_machine_passes(name, clause, tmp_path, conformance_server):
-    trial = Trial(bank_subject(name), "quick", tmp_path, server=conformance_server)
+def test_a_sound_machine_passes(name, clause, tmp_path, fork_server):
+    trial = Trial(bank_subject(name), "quick", tmp_path, server=fork_server)
 
     CHECKS[clause](None, trial)
 
@@ -92,6 +96,7 @@ def untested_by_snap_4(trial):
     return dict(trial.properties)["not_tested"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "grow", [None, lambda n, text: b'{"op": "open", "name": "%d", "note": "%s"}' % (n, b"x" * 40)]
 )
@@ -120,6 +125,7 @@ def test_the_report_of_a_trace_names_the_rejected_command(name, tmp_path):
     assert finding.history[-1].startswith("without the rejected b'{")
 
 
+@pytest.mark.slow
 def test_a_state_that_does_not_grow_is_partly_tested_unless_it_is_declared_bounded(tmp_path):
     workload = attrs.evolve(Bank.workload, commands=st.just(b'{"op": "close", "name": "ann"}'))
     unknown, bounded = (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from contextlib import closing
 from pathlib import Path
@@ -11,6 +12,7 @@ from conformance import broken_engines, engines
 from conformance.broken_engines import BROKEN_ENGINES, PARTS, NeverOpensAfterAPowerFailure
 from conformance.engines import subject_of
 from conformance.test_doors import run as run_command
+from conformance.trials import ShortTrial
 
 from dengine_sm import Backend
 from dengine_sm.conformance import Workload
@@ -38,9 +40,9 @@ class TestHeld(StateMachineTests):
 
 
 @pytest.fixture
-def trial_of(tmp_path, conformance_server):
+def trial_of(tmp_path, fork_server):
     def create(engine):
-        trial = Trial(subject_of(engine), "quick", tmp_path, server=conformance_server)
+        trial = Trial(subject_of(engine), "quick", tmp_path, server=fork_server)
         trial.shrinking_s = 0.0
         return trial
 
@@ -49,7 +51,7 @@ def trial_of(tmp_path, conformance_server):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", BROKEN_ENGINES)
-def test_a_broken_engine_is_found(engine, trial_of):
+def test_a_broken_engine_is_found(engine, trial_of, tmp_path, fork_server):
     trial, part = trial_of(engine), BROKEN_ENGINES[engine]
     clause, run = PARTS[part]
 
@@ -57,7 +59,9 @@ def test_a_broken_engine_is_found(engine, trial_of):
 
     assert trial.findings
     if clause and engine is ONE_OF_EACH_PART[part]:  # the whole check takes longer
-        found, trial.findings = set(trial.findings), {}
+        found = set(trial.findings)
+        trial.close()
+        trial = ShortTrial(trial.subject, tmp_path, fork_server, "|".join(map(re.escape, found)))
         with pytest.raises(pytest.fail.Exception, match=f"^{clause} is broken"):
             CHECKS[clause](None, trial)
         assert found & set(trial.findings)

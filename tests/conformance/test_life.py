@@ -13,8 +13,8 @@ from dengine_sm.conformance._suite import CHECKS
 
 
 @pytest.fixture
-def trial_of(tmp_path, conformance_server):
-    return lambda name: Trial(lives.subject_of(name), "quick", tmp_path, server=conformance_server)
+def trial_of(tmp_path, fork_server):
+    return lambda name: Trial(lives.subject_of(name), "quick", tmp_path, server=fork_server)
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import time
 from functools import partial
 
 import pytest
+from conformance.trials import ShortTrial
 from hypothesis import strategies as st
 from log.test_cut_off import Cable
 from support.polling import until_async
@@ -26,7 +27,6 @@ from dengine_sm._base.codec import decode
 from dengine_sm.config import NodeSection
 from dengine_sm.conformance import StateMachineTests, Workload
 from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 from dengine_sm.log._records import pack_state
 from dengine_sm.log.shared import SharedLog
@@ -153,9 +153,8 @@ def _get(key, machine):
         (ReadsOneByOne, "READ-2"),
     ],
 )
-def test_the_kit_finds_a_false_offer(machine, clause, tmp_path, conformance_server):
-    trial = Trial(subject_of(machine), "quick", tmp_path, server=conformance_server)
-    trial.shrinking_s = 0.2
+def test_the_kit_finds_a_false_offer(machine, clause, tmp_path, fork_server):
+    trial = ShortTrial(subject_of(machine), tmp_path, fork_server)
 
     with pytest.raises(pytest.fail.Exception, match=f"^{clause} is broken"):
         CHECKS[clause](None, trial)

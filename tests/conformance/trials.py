@@ -1,0 +1,60 @@
+"""Lets the tests run the kit on many subjects at a low cost."""
+
+from __future__ import annotations
+
+import re
+from types import SimpleNamespace
+
+import pytest
+from support.effort import EFFORT
+
+from dengine_sm.conformance._harness.findings import failure_text
+from dengine_sm.conformance._harness.fork_server import ForkServer
+from dengine_sm.conformance._harness.trial import Trial
+
+
+class SharedForkServer(ForkServer):
+    """Serves all subjects. The kit starts a server for each, which takes a second."""
+
+    def __init__(self):
+        subjects = (f"conformance.{name}" for name in ("broken", "broken_engines", "lives"))
+        super().__init__(dict, "dengine_sm.conformance._suite", __name__, *subjects)
+
+    def of(self, load):
+        """Return what stands for the server of one subject."""
+        return SimpleNamespace(start=lambda *call: self.start(_with_subject, load, *call))
+
+
+def _with_subject(_, load, function, *args):
+    return function(load(), *args)
+
+
+class ShortTrial(Trial):
+    """Ends a check once its message matches `expected`; a longer run lets every check finish."""
+
+    def __init__(self, subject, root, server, expected=""):
+        super().__init__(subject, "quick", root, server=server)
+        self.shrinking_s, self._expected = 0.0, expected
+
+    def keep(self, findings):
+        super().keep(findings)
+        self._end_if_found()
+
+    def _search(self, run, commands):
+        self._end_if_found()
+        return super()._search(run, commands)
+
+    def _end_if_found(self):
+        text = failure_text("", [*self.findings.values()], "")
+        if EFFORT == 1 and self.findings and re.search(self._expected, text):
+            pytest.skip("found")  # a check that has findings fails even if it is skipped
+
+
+def with_repeats(cases, repeats):
+    """Return the cases as parameters; those named in `repeats` are left to a longer run."""
+    named = {getattr(case, "__name__", case): case for case in cases}
+    assert named.keys() >= {*repeats}
+    return [
+        pytest.param(case, marks=[pytest.mark.exhaustive] if name in repeats else [])
+        for name, case in named.items()
+    ]
