@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from click.testing import Result
+from support.cli import cli
 
 from dengine_sm.conformance import StateMachineTests
 
@@ -73,6 +76,18 @@ def run(command: str, directory: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
+def run_here(command: str, directory: Path) -> Result:
+    """Like `run`, but in this process; for commands of `dengine-sm` that do not start pytest."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(directory)
+        patch.syspath_prepend(directory)
+        try:
+            return cli(*shlex.split(command)[1:], code=None)
+        finally:
+            for file in directory.glob("*.py"):
+                sys.modules.pop(file.stem, None)
+
+
 @pytest.mark.slow
 def test_a_failure_can_be_reproduced_by_its_last_line(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(OWN_TESTS)
@@ -124,9 +139,9 @@ def test_reports_say_what_was_not_tested_and_what_to_supply(tmp_path: Path) -> N
 
 @pytest.mark.slow
 def test_the_command_names_an_unknown_backend(tmp_path: Path) -> None:
-    finished = run("dengine-sm conformance flie", tmp_path)
+    finished = run_here("dengine-sm conformance flie", tmp_path)
 
-    assert finished.returncode == 3
+    assert finished.exit_code == 3
     assert "no backend named 'flie'" in finished.stderr
     assert "Did you mean 'file'?" in finished.stderr
 

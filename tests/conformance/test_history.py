@@ -345,6 +345,7 @@ class OtherNames(Machine, data_name="Names"):
             self.names.add("bob")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_of_0_3_0", [False, True])
 def test_calls_are_checked_however_their_release_split_the_pages(tmp_path, is_of_0_3_0) -> None:
     context = copy_context()

@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 from conformance.stores import PAGE, Unsynced
-from conformance.test_doors import run
+from conformance.test_doors import run, run_here
 from support.cli import cli
 
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
@@ -311,9 +311,9 @@ def test_a_new_target_is_that_of_the_how_to(tmp_path):
 def test_check_finds_a_password_in_the_name_of_a_target(tmp_path):
     install(tmp_path, "")
 
-    finished = run("dengine-sm check --backup sqlar://ann:s3cret@host/shop --json", tmp_path)
+    finished = run_here("dengine-sm check --backup sqlar://ann:s3cret@host/shop --json", tmp_path)
 
-    assert finished.returncode == 3
+    assert finished.exit_code == 3
     assert json.loads(finished.stdout)["findings"] == ["name: shows the password of the URL"]
     assert "s3cret" not in finished.stdout + finished.stderr
 
@@ -322,9 +322,9 @@ def test_check_finds_a_password_in_the_name_of_a_target(tmp_path):
 def test_backends_lists_a_target_whose_hook_fails(tmp_path):
     install(tmp_path, "del SqliteTarget")
 
-    finished = run("dengine-sm backends --json", tmp_path)
+    finished = run_here("dengine-sm backends --json", tmp_path)
 
-    assert (finished.returncode, finished.stdout.count("NameError")) == (3, 1)
+    assert (finished.exit_code, finished.stdout.count("NameError")) == (3, 1)
 
 
 @pytest.mark.slow

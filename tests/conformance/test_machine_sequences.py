@@ -12,12 +12,20 @@ from uuid import uuid4
 import attrs
 import pytest
 from hypothesis import strategies as st
+from support.effort import EFFORT
 
 from dengine_sm import Machine, Rejected, Survives, command, query
 from dengine_sm.application import Application
 from dengine_sm.conformance import MachineTests
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
+
+
+class BriefTrial(Trial):
+    """For machines whose outcomes do not depend on earlier calls."""
+
+    def effort(self, quick: int, standard: int, deep: int) -> int:
+        return min(quick, 10 * EFFORT)
 
 
 @pytest.fixture
@@ -27,7 +35,8 @@ def run(tmp_path: Path):
     def run(machine: type[Machine], check="test_commands_do_not_fail", **members: Any) -> Trial:
         tests = type("Tests", (MachineTests,), {"machine": machine, **members})
         subject = Subject(partial(Application, machine), Survives.NOTHING, tests.workload)
-        trial = Trial(subject, "quick", tmp_path)
+        kind = BriefTrial if issubclass(machine, Accounts | Catalog) else Trial
+        trial = kind(subject, "quick", tmp_path)
         with suppress(pytest.fail.Exception):
             getattr(tests(), check)(trial)
         return trial

@@ -92,6 +92,7 @@ class Inventory(Machine):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive  # `Impure` has all of its commands
 class TestInventory(MachineTests):
     machine = Inventory
 
@@ -132,6 +133,7 @@ class TestImpure(MachineTests):
 @pytest.mark.slow
 class TestApplication(StateMachineTests):
     workload = machine_workload(Impure)
+    repeats = "start_|snap_2|det_"  # of `TestImpure` and `TestApplicationOnSQLite`
 
     @pytest.fixture
     def open_state_machine(self):
@@ -142,6 +144,7 @@ class TestApplication(StateMachineTests):
 class TestApplicationOnSQLite(StateMachineTests):
     survives = Survives.KILL
     workload = machine_workload(Impure)
+    repeats = "apply_[1245]|snap_[15]|read_[123]|share_|det_"  # of `TestApplication`, or SQLite's
 
     @pytest.fixture
     def open_state_machine(self):
@@ -290,6 +293,7 @@ def test_finds_a_wrong_converter(findings, convert, message) -> None:
 
 class TestNewShop(MachineTests):
     machine = NewShop
+    repeats = "commands_do|new_process|log_alone|snapshot"  # of `TestImpure`
 
 
 def test_a_changed_call_of_a_history_is_named(findings) -> None:

@@ -22,7 +22,7 @@ from conformance.stores import (
     Remote,
     Unsynced,
 )
-from conformance.test_doors import run
+from conformance.test_doors import run, run_here
 from support.polling import skip_time, until_async
 
 from dengine_sm import ConfigError
@@ -53,6 +53,8 @@ def create_log(directory, options):
 
 
 class TestAStoreThatTakesEveryLiberty(LogStoreTests):
+    repeats = "size|nodes"  # the store of the how-to and those of the plugins pass them
+
     @pytest.fixture
     def create_store(self, tmp_path):
         return lambda name: Liberal(tmp_path / name)
@@ -281,7 +283,7 @@ def test_the_commands_of_the_how_to_pass(tmp_path):
     install(tmp_path)
     check, conformance = re.findall(r"^dengine-sm .*", PAGE.read_text(), re.M)
 
-    checked = run(check, tmp_path)
+    checked = run_here(check, tmp_path)
     finished = run(f"{conformance} --json result.json --report page.html", tmp_path)
 
     assert checked.stdout == "log 'sqlite-log': no problems found\n"
@@ -323,19 +325,19 @@ def test_a_failure_is_reported_without_secrets(tmp_path):
 def test_the_command_needs_a_scratch_name(tmp_path, arguments, message):
     install(tmp_path)
 
-    finished = run(f"dengine-sm conformance {arguments}", tmp_path)
+    finished = run_here(f"dengine-sm conformance {arguments}", tmp_path)
 
-    assert (finished.returncode, [*tmp_path.glob("*.db")]) == (3, [])
+    assert (finished.exit_code, [*tmp_path.glob("*.db")]) == (3, [])
     assert message in finished.stderr
 
 
 def test_check_lists_the_findings_of_a_store(tmp_path):
     install(tmp_path, PLUGIN + "del SqliteStore.trim, SqliteStore.members")
 
-    finished = run("dengine-sm check --log sqlite-log --json", tmp_path)
+    finished = run_here("dengine-sm check --log sqlite-log --json", tmp_path)
 
     findings = ["store.trim: missing", "store.members: missing"]
-    assert finished.returncode == 3
+    assert finished.exit_code == 3
     assert json.loads(finished.stdout) == {"log": "sqlite-log", "findings": findings}
 
 
@@ -353,7 +355,7 @@ def test_check_tries_wrong_urls(tmp_path, body, finding):
     with_urls = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.S | re.M)[1]
     install(tmp_path, PLUGIN + with_urls + body)
 
-    finished = run("dengine-sm check --log sqlite-log", tmp_path)
+    finished = run_here("dengine-sm check --log sqlite-log", tmp_path)
 
-    assert finished.returncode == (3 if finding else 0)
+    assert finished.exit_code == (3 if finding else 0)
     assert finding in finished.stderr
