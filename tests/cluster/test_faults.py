@@ -9,16 +9,19 @@ from pathlib import Path
 
 import pytest
 from cluster.linearizability import Operation, first_contradiction
+from support.effort import EFFORT
 
 from dengine_sm import ConfigError
 
 FAULTS = {
-    ("key", "etcd"): "kill-leader partition-servers wipe-node",
+    ("key", "etcd"): "kill-leader partition-servers wipe-node kill-node",
     ("key", "nats"): "partition-servers kill-node",
-    ("application", "nats"): "kill-node-in-turn",
-    ("key", "postgres"): "promote-beside-primary wipe-node freeze-node",
-    ("application", "postgres"): "promote-after-kill kill-node partition-node",
+    ("application", "nats"): "partition-servers kill-node-in-turn",
+    ("key", "postgres"): "promote-beside-primary promote-after-kill freeze-node partition-node",
+    ("application", "postgres"): "promote-after-kill kill-node partition-node wipe-node",
 }
+REPEATS = ("key", "nats"), ("application", "postgres")
+"""The other runs have each log, both workloads, and the faults of these."""
 
 
 def skip_without_servers(log):
@@ -31,12 +34,16 @@ def skip_without_servers(log):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("workload", "log"), FAULTS)
+@pytest.mark.parametrize(
+    ("workload", "log"),
+    [pytest.param(*one, marks=[pytest.mark.exhaustive] * (one in REPEATS)) for one in FAULTS],
+)
 def test_what_clients_are_told_holds_while_things_fail(workload, log):
     skip_without_servers(log)
     kinds = FAULTS[workload, log].split()
     command = [sys.executable, Path(__file__).with_name(f"{workload}_faults.py"), "--log", log]
-    command += ["--seconds", "0", "--seed", "1", "--pause", "0.05", "--json", "--faults", *kinds]
+    command += ["--seconds", "0", "--seed", "1", "--json", "--faults", *kinds]
+    command += ["--pause", "0.2" if EFFORT == 1 else "0.05"]
 
     finished = subprocess.run(command, capture_output=True, text=True, check=False)
 

@@ -11,7 +11,10 @@ from pathlib import Path
 import pytest
 from cluster.namespaces import ISOLATED, why_unavailable
 from cluster.test_faults import skip_without_servers
+from support.effort import EFFORT
 
+LOGS = ["postgres"] if EFFORT == 1 else ["postgres", "etcd", "nats"]
+"""The kit's check of STORE-12 also cuts each log's connections, with a proxy."""
 RECOVERY_S = 30
 """Tells a node that reconnects from one that waits for TCP, also on a busy computer.
 
@@ -42,7 +45,7 @@ def test_hosts_write_again_soon_after_network_faults_and_lose_nothing():
     if reason := why_unavailable():
         pytest.skip(reason)
     logs, skipped = [], []
-    for log in ("postgres", "etcd", "nats"):
+    for log in LOGS:
         try:
             skip_without_servers(log)
             logs.append(log)

@@ -1,4 +1,4 @@
-"""The ticket example on three hosts with two workers each, which share only PostgreSQL's URL."""
+"""The ticket example on hosts with two workers each, which share only PostgreSQL's URL."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ from contextlib import ExitStack, contextmanager
 
 import httpx
 import pytest
+from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.ticket_sale import EXAMPLE, PATIENCE_S, Answer, Buyer, check, serving
 
-KINDS = "uvicorn", "gunicorn", "gunicorn"
+KINDS = ["uvicorn", "gunicorn"] + ["gunicorn"] * (EFFORT > 1)
+HOSTS = range(len(KINDS))
 SEATS = 500
 """As many as the example has."""
 
@@ -197,7 +199,7 @@ def test_each_seat_is_sold_once_through_kills_wiped_caches_and_a_deploy(
     (tmp_path / "mail").mkdir()
     release = next_release(tmp_path / "release")
     with Hosts(tmp_path, postgres_dsn) as hosts:
-        for host, server in enumerate([hosts.start(host) for host in range(3)]):
+        for host, server in enumerate([hosts.start(host) for host in HOSTS]):
             hosts.balance(host, server)
         sale = Sale(hosts)
 
@@ -205,12 +207,12 @@ def test_each_seat_is_sold_once_through_kills_wiped_caches_and_a_deploy(
         with sale.running():
             kill_workers(hosts.balanced[1])
         with sale.running():
-            replace_host(hosts, 2)
+            replace_host(hosts, HOSTS[-1])
         with sale.running():
-            for host in range(3):
+            for host in HOSTS:
                 wipe(hosts.cache(host))
         before_deploy = hosts.failures()
-        for host in range(3):
+        for host in HOSTS:
             with sale.running():
                 hosts.stop(host)
                 hosts.balance(host, hosts.start(host, release))
