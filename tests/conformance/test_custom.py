@@ -15,8 +15,11 @@ from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
 MISTAKES = [name for name in BANKS if BANKS[name].clause]
-REPEATS = ["StoresBytesAsJson", "RoundsInfinity", "RoundsAnyDecimal", "AddsAMonthToAnyDate"]
-"""Like others, they fail on a hostile value of a field, but the search for theirs is long."""
+REPEATS = """
+    CopiesADeepNote ConvertsAnyDigits StoresBytesAsJson RoundsInfinity RoundsAnyDecimal
+    AddsAMonthToAnyDate BurnsANumberOnABadNote CachesAnOverdraft ChecksNoNumbers
+""".split()  # noqa: SIM905 - many names
+"""Their search is long, and the part of the check that finds them finds another machine, too."""
 
 
 @pytest.mark.slow
@@ -49,7 +52,7 @@ def test_a_sound_machine_passes_with_a_derived_large_state(name, tmp_path):
         ("Bank", "READ-3"),
         ("JournalBank", "READ-4"),
         ("JournalBank", "CRASH-4"),
-        ("CheckedBank", "READ-4"),
+        pytest.param("CheckedBank", "READ-4", marks=pytest.mark.exhaustive),
         ("ThreadedBank", "SNAP-1"),
         ("AuditedBank", "READ-1"),
     ],

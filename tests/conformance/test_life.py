@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from conformance import lives
+from conformance.trials import with_repeats
 
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._harness.findings import require
@@ -18,7 +19,7 @@ def trial_of(tmp_path, fork_server):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", lives.HARMFUL)
+@pytest.mark.parametrize("name", with_repeats(lives.HARMFUL, ["NamesItsFileAfterTheDirectory"]))
 def test_a_mistake_shows_on_the_node(name, trial_of):
     trial = trial_of(name)
     trial.shrinking_s = 0

@@ -144,7 +144,8 @@ class TestApplication(StateMachineTests):
 class TestApplicationOnSQLite(StateMachineTests):
     survives = Survives.KILL
     workload = machine_workload(Impure)
-    repeats = "apply_[1245]|snap_[15]|read_[123]|share_|det_"  # of `TestApplication`, or SQLite's
+    # `TestApplication` or SQLite's own run has these, and APPLY-3 fills the disk here.
+    repeats = "apply_[1245]|crash_4|snap_[15]|read_[123]|share_|det_"
 
     @pytest.fixture
     def open_state_machine(self):

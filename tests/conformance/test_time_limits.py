@@ -88,7 +88,15 @@ def test_a_check_may_take_longer_than_the_limit(tmp_path):
     assert "test_apply_1_each_entry_has_its_result is still running" in finished.stderr
 
 
-@pytest.mark.parametrize("call", ["Mine.write", "Mine.apply_chunk", "Mine.add", "trim"])
+@pytest.mark.parametrize(
+    "call",
+    [
+        pytest.param("Mine.write", marks=pytest.mark.exhaustive),
+        "Mine.apply_chunk",
+        "Mine.add",
+        "trim",
+    ],
+)
 def test_a_call_that_hangs_is_named_and_the_run_has_a_summary(tmp_path, call):
     target, selection = "mine", "apply_1"
     if call == "trim":

@@ -50,11 +50,7 @@ class ShortTrial(Trial):
             pytest.skip("found")  # a check that has findings fails even if it is skipped
 
 
-def with_repeats(cases, repeats):
-    """Return the cases as parameters; those named in `repeats` are left to a longer run."""
-    named = {getattr(case, "__name__", case): case for case in cases}
-    assert named.keys() >= {*repeats}
-    return [
-        pytest.param(case, marks=[pytest.mark.exhaustive] if name in repeats else [])
-        for name, case in named.items()
-    ]
+def with_repeats(names, repeats):
+    """Return names as parameters; those in `repeats` are left to a longer run."""
+    assert {*names} >= {*repeats}
+    return [pytest.param(one, marks=[pytest.mark.exhaustive] * (one in repeats)) for one in names]
