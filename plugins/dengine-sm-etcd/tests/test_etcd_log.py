@@ -141,6 +141,7 @@ async def test_a_call_does_not_wait_for_a_frozen_leader(etcd, monkeypatch, uses_
     pytest.fail("no call has met a frozen leader")
 
 
+@pytest.mark.slow
 async def test_a_single_node_seeds_a_cluster(etcd, tmp_path):
     single = NodeConfig(node=NodeSection(data_dir=tmp_path / "single"))
     async with NodeBuilder(single).build() as node:

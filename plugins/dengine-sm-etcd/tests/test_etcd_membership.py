@@ -221,7 +221,7 @@ async def test_a_learner_is_not_used(real, other, monkeypatch):
         (False, "etcd-cluster", True),
         (False, "new", False),
         (True, "new", True),
-        (True, "new", False),
+        pytest.param(True, "new", False, marks=pytest.mark.exhaustive),
     ],
 )
 async def test_a_restore_is_a_loss_only_for_readers_of_lost_records(

@@ -65,7 +65,9 @@ def only_probes_time_out(monkeypatch):
     monkeypatch.setattr("dengine_sm_etcd._link._CALL_S", 3600)
 
 
-@pytest.mark.parametrize("directions", ["up", "down", "up down"])
+@pytest.mark.parametrize(
+    "directions", ["up", "down", pytest.param("up down", marks=pytest.mark.exhaustive)]
+)
 async def test_writes_the_watch_and_the_lease_move_to_a_new_connection(member, directions):
     relay, prefix = Relay(member.ports[0]), f"/{directions}/"
     async with (

@@ -11,6 +11,7 @@ from dengine_sm_legacy.files import FramedLog, LogRecord, OsFileSystem, Recovery
 from dengine_sm_legacy.files import frames as layout
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 
 from dengine_sm import errors
 from dengine_sm.errors import CorruptionError, StorageError, StorageFormatError
@@ -127,7 +128,7 @@ def test_cycles_leak_no_descriptor(tmp_path):
 records = st.tuples(st.binary(max_size=80), st.integers(1, 5))
 
 
-@settings(deadline=None, derandomize=True, database=None, max_examples=60)
+@settings(deadline=None, derandomize=True, database=None, max_examples=15 * EFFORT)
 @given(
     batches=st.lists(st.lists(records, max_size=6), max_size=5),
     segment_bytes=st.integers(1, 300),
@@ -378,12 +379,20 @@ def recovered(
     return report, payloads
 
 
+def to_damage(files: dict[str, bytes], synced: int) -> dict[str, bytes]:
+    """Return all files for one of the small logs; the others differ from it only at their ends."""
+    if synced == len(PAYLOADS) or EFFORT > 1:
+        return files
+    newest = max(name for name in files if name.endswith(".seg"))
+    return {name: files[name] for name in (newest, "SYNCED")}
+
+
 def test_a_cut_at_every_byte_of_every_file_is_a_torn_tail_or_damage(small_log, tmp_path):
     files, synced = small_log
     newest = max(name for name in files if name.endswith(".seg"))
     outcomes = set()
 
-    for name, data in files.items():
+    for name, data in to_damage(files, synced).items():
         for size in range(len(data)):
             found = recovered(tmp_path / f"{name}-{size}", {**files, name: data[:size]})
             if found is None:
@@ -408,7 +417,7 @@ def test_a_flip_at_every_byte_of_every_file_is_damage_or_an_unsynced_tail(small_
     newest = max(name for name in files if name.endswith(".seg"))
     outcomes = set()
 
-    for name, data in files.items():
+    for name, data in to_damage(files, synced).items():
         for at in range(len(data)):
             bad = data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :]
             found = recovered(tmp_path / f"{name}-{at}", {**files, name: bad})

@@ -19,6 +19,7 @@ from dengine_sm_legacy.snapshot import (
 )
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import (
@@ -72,7 +73,7 @@ rows_by_key = st.dictionaries(
 
 
 @given(rows=rows_by_key)
-@settings(deadline=None, derandomize=True, database=None, max_examples=60)
+@settings(deadline=None, derandomize=True, database=None, max_examples=15 * EFFORT)
 def test_reads_what_was_written(rows: list[Row]) -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name) / "snapshot"
@@ -159,7 +160,7 @@ def test_every_flip_and_cut_is_found_by_verifying(tmp_path: Path, name: str) -> 
     for offset in range(len(original)):
         others += [
             original[:offset] + bytes([original[offset] ^ 1 << bit]) + original[offset + 1 :]
-            for bit in range(8)
+            for bit in (range(8) if EFFORT > 1 else [offset % 8])
         ]
 
     for other in others:

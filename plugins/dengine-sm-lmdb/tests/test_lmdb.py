@@ -10,6 +10,7 @@ from pathlib import Path
 import lmdb
 import pytest
 from dengine_sm_lmdb import LMDBEngine, LMDBOptions
+from support.effort import EFFORT
 
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.conformance._harness.fork_server import open_files
@@ -59,7 +60,7 @@ def test_keys_of_any_length_keep_their_order(tmp_path: Path) -> None:
     keys = [byte * n + tail for byte in (b"\0", b"k") for n in lengths for tail in tails]
     engine.open()
     with closing(engine):
-        for _ in range(500):
+        for _ in range(150 * EFFORT):
             rows = {key: rng.choice([None, b"", rng.randbytes(3)]) for key in rng.sample(keys, 9)}
             engine.write(rows)
             expected = {key: value for key, value in (expected | rows).items() if value is not None}

@@ -256,6 +256,7 @@ async def test_an_unknown_outcome_is_not_evaluated_again(start, monkeypatch, lan
     assert evaluated.count("doubt") == 1
 
 
+@pytest.mark.slow
 async def test_a_new_field_takes_effect_while_older_code_runs(start):
     await start("a")
     old = await start("b")
@@ -274,6 +275,7 @@ async def test_a_new_field_takes_effect_while_older_code_runs(start):
     assert (await rolled_back.query(Notes.all))[3:] == ("four", "named: five")
 
 
+@pytest.mark.slow
 async def test_a_new_version_takes_force_when_all_nodes_have_it(start):
     await start("a")
     await start("b")
@@ -340,6 +342,7 @@ async def test_clients_leave_a_node_that_lacks_the_version_in_force(start, monke
                 assert len(await client.query(newer.all)) == 1
 
 
+@pytest.mark.slow
 async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
     monkeypatch.setattr(write_lease, "LONGEST_S", 0.5)
     monkeypatch.setattr(write_lease, "SILENT_S", 60.0)  # or a slow machine tries it twice
@@ -359,6 +362,7 @@ async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
     assert evaluated.count("hang") == 1
 
 
+@pytest.mark.slow
 async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
     monkeypatch.setattr("dengine_sm.node._core._FINISH_S", 0.2)
     stuck = await start("stuck", backend="sqlite")

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from dengine_sm_nats.cluster import cluster
+from support.cli import cli
 
 from dengine_sm.errors import StorageError
 from dengine_sm.files import DirectoryLock
@@ -20,8 +21,7 @@ FAULT_RUNS = Path(__file__).parents[3] / "tests" / "cluster"
 
 
 def dengine_sm(*arguments: str) -> str:
-    command = [*PROGRAM, *arguments]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return cli(*arguments).stdout
 
 
 @pytest.mark.slow

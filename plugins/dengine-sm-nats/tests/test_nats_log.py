@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -28,6 +27,8 @@ from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers as Connection
 from nats.aio.client import Client
 from nats_machinery import Servers, give_up_at_the_first_refusal, jetstream
+from support.cli import cli_async
+from support.effort import EFFORT
 from support.polling import until_async, until_result
 
 from dengine_sm._base.clock import LogClock, ManualClock
@@ -72,7 +73,7 @@ async def test_every_proposer_gets_its_own_result(server: Servers, tmp_path: Pat
 
         async def add_ones(node: Node) -> None:
             nonlocal rejected
-            for _ in range(30):
+            for _ in range(10 * EFFORT):
                 while True:
                     old = await node.read(b"n")
                     new = b"%d" % (int(old or 0) + 1)
@@ -83,10 +84,11 @@ async def test_every_proposer_gets_its_own_result(server: Servers, tmp_path: Pat
 
         await asyncio.gather(*map(add_ones, nodes * 2))
 
-        assert [await node.read(b"n") for node in nodes] == [b"180"] * 3
+        assert [await node.read(b"n") for node in nodes] == [b"%d" % (60 * EFFORT)] * 3
         assert rejected > 0
 
 
+@pytest.mark.slow
 async def test_all_nodes_take_the_same_snapshot_and_the_log_is_purged(
     server: Servers, tmp_path: Path
 ) -> None:
@@ -147,6 +149,7 @@ class Forgetful(KeyValueStateMachine):
         )
 
 
+@pytest.mark.slow
 async def test_a_node_whose_state_differs_stops_for_good(server: Servers, tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         nodes = await start(stack, *(server.node(tmp_path, f"n{i}") for i in range(2)))
@@ -293,6 +296,7 @@ async def test_a_node_stops_while_the_servers_are_silent(
         await waiting
 
 
+@pytest.mark.slow
 async def test_every_node_names_all_members_to_clients_of_d_engine(
     server: Servers, tmp_path: Path
 ) -> None:
@@ -319,6 +323,7 @@ async def test_every_node_names_all_members_to_clients_of_d_engine(
             ]
 
 
+@pytest.mark.slow
 async def test_what_does_not_fit_is_refused_and_what_does_is_stored(
     server: Servers, tmp_path: Path
 ) -> None:
@@ -386,6 +391,7 @@ async def test_a_node_goes_on_when_its_old_messages_are_purged(
         assert await busy.read(b"c") == b"1"
 
 
+@pytest.mark.slow
 async def test_servers_that_lost_something_are_not_trusted(tmp_path: Path) -> None:
     with Servers(tmp_path / "servers", 1) as server:
         node = server.node(tmp_path)
@@ -411,6 +417,7 @@ async def test_servers_that_lost_something_are_not_trusted(tmp_path: Path) -> No
             await server.node(tmp_path).start()  # as a supervisor would
 
 
+@pytest.mark.slow
 async def test_a_node_without_a_stored_state_refuses_another_stream(tmp_path: Path) -> None:
     with Servers(tmp_path, 1) as servers:
         async with servers.node(tmp_path) as node:
@@ -444,9 +451,7 @@ async def test_a_cluster_begins_with_the_state_of_a_node(server: Servers, tmp_pa
     configs = [server.config(tmp_path, name) for name in ("a", "b")]
     (tmp_path / "a.toml").write_text(config_to_toml(configs[0]))
 
-    seed = [sys.executable, "-m", "dengine_sm.cli", "cluster", "seed", "--config", "a.toml"]
-    command = [*seed, "--from", "old"]
-    await asyncio.to_thread(subprocess.run, command, check=True, cwd=tmp_path)
+    await cli_async("cluster", "seed", "--config", tmp_path / "a.toml", "--from", tmp_path / "old")
 
     async with AsyncExitStack() as stack:
         first, second = await start(stack, *(NodeBuilder(config).build() for config in configs))

@@ -34,6 +34,7 @@ async def start(config: Path, version: int, **pipes: Any) -> Process:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive  # `test_nats_applications.py` and `test_postgres_deploys.py` upgrade, too
 async def test_a_rolling_upgrade_loses_and_changes_nothing(server: Servers, tmp_path: Path) -> None:
     configs = []
     for number in range(3):

@@ -14,6 +14,7 @@ from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._local import LocalServer, programs
 from dengine_sm_postgres._store import PostgresStore
 from support import polling
+from support.effort import EFFORT
 from support.ports import reserved_ports
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig
@@ -105,12 +106,12 @@ async def write_together(database, directory, **options):
     ):
 
         async def write(node, prefix):
-            for number in range(30):
+            for number in range(10 * EFFORT):
                 await node.propose(encode_command(Put(b"%s%d" % (prefix, number), b"\\\0\xff")))
 
         await asyncio.gather(write(one, b"a"), write(two, b"b"), write(three, b"c"))
         await one.take_snapshot()
-        assert [value for _, value in (await two.scan()).entries] == [b"\\\0\xff"] * 90
+        assert [value for _, value in (await two.scan()).entries] == [b"\\\0\xff"] * 30 * EFFORT
     errors = [one for one in log.read_text()[start:].splitlines() if "ERROR" in one]
     assert [one for one in errors if "due to user request" not in one] == []
 

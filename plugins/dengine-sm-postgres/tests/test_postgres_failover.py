@@ -24,7 +24,9 @@ def promote(pair):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize(
+    "number", [pytest.param(signal.SIGKILL, marks=pytest.mark.exhaustive), signal.SIGSTOP]
+)
 async def test_writes_go_on_at_the_promoted_standby(pair, tmp_path, number):
     async with pair.node(tmp_path, "a") as first, pair.node(tmp_path, "b") as second:
         await first.propose(put(b"before"))

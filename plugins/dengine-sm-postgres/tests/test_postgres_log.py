@@ -10,6 +10,7 @@ from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._dsn import servers_of
 from dengine_sm_postgres._primary import Primary
 from dengine_sm_postgres._store import PostgresStore
+from support.effort import EFFORT
 from support.polling import until_async
 
 from dengine_sm import CommitLogError, ConfigError, DataLossError, DEngineError
@@ -34,7 +35,7 @@ async def test_nodes_that_start_together_share_one_log(database, tmp_path, pgbou
         described = await nodes[0].describe_log()  # it omits a node whose heartbeat is late
         return len(described.get("nodes", ())) >= 3 and described
 
-    await asyncio.gather(*(write(nodes[number % 3], number) for number in range(300)))
+    await asyncio.gather(*(write(nodes[number % 3], number) for number in range(60 * EFFORT)))
     described = await until_async(description_with_all_nodes)
     await asyncio.gather(*(node.stop() for node in nodes))
 
@@ -102,6 +103,7 @@ async def test_an_append_brings_its_record_and_leaves_a_large_one_to_read(databa
         await one.close(), await two.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value"), [("fsync", "off"), ("synchronous_commit", "off")])
 async def test_a_server_that_acknowledges_early_is_refused(database, tmp_path, name, value):
     async with database.node(tmp_path, "running") as running:

@@ -87,7 +87,9 @@ def put(key):
     return encode_command(Put(key, b"v"))
 
 
-@pytest.mark.parametrize("directions", [("up", "down"), ("up",), ("down",)])
+@pytest.mark.parametrize(
+    "directions", [pytest.param(("up", "down"), marks=pytest.mark.exhaustive), ("up",), ("down",)]
+)
 async def test_a_node_writes_once_when_its_connections_have_died(
     database, tmp_path, shorten_limits, directions
 ):

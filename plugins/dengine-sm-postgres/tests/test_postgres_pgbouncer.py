@@ -74,6 +74,7 @@ def await_notifications(monkeypatch):
     monkeypatch.setattr(_primary, "_ask", ask_and_wait)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "is_set"), [("session", False), ("transaction", False), ("transaction", True)]
 )

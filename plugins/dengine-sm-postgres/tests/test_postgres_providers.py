@@ -50,6 +50,7 @@ def url_of(server, query, scheme="postgresql", user="dengine", host="localhost")
     return f"{scheme}://{user}:{server.password}@{host}:{server.port}/postgres?{query}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scheme", "query"),
     [
@@ -126,6 +127,7 @@ async def test_one_file_may_have_the_certificate_and_its_key(
         await node.propose(PUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pgbouncer", [False, True])
 async def test_fsync_off_works_with_the_option_that_the_refusal_names(
     database, tmp_path, pgbouncer

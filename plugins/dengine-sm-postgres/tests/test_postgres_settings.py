@@ -25,6 +25,7 @@ def plain_role(database, limit=-1):
     return f"postgresql://{name}:p@127.0.0.1:{server.port}/postgres"
 
 
+@pytest.mark.slow
 async def test_the_defaults_of_a_role_fail_no_statement(database, tmp_path):
     with database.defaults(**AWKWARD_SETTINGS):
         await write_together(database, tmp_path)
@@ -82,6 +83,7 @@ async def test_another_warning_is_logged_once_and_fails_no_commit(database, tmp_
     assert caplog.text.count("audited") == 1
 
 
+@pytest.mark.slow
 async def test_appends_use_the_index_of_a_table_that_was_analyzed_while_small(database, tmp_path):
     records = f"{database.schema}.records"
     async with database.node(tmp_path) as node:
