@@ -11,7 +11,6 @@ from datetime import timedelta
 
 import attrs
 import pytest
-from dengine_sm_nats.log import NatsLog
 from dengine_sm_nats.servers import InDoubtError
 from nats_machinery import Servers
 from support.polling import until_async
@@ -25,6 +24,7 @@ from dengine_sm.application._runtime import write_lease
 from dengine_sm.client import Client
 from dengine_sm.config import StateMachineSection
 from dengine_sm.errors import CommitLogError, NotRunningError, ProposalOutcomeUnknown
+from dengine_sm.log._appender import Appender
 from dengine_sm.server import NodeServer
 
 SMALL_PAYLOAD = 64 << 10
@@ -208,14 +208,14 @@ async def test_the_parts_of_a_node_that_died_change_nothing(start_with_small_pay
     start = start_with_small_payload
     dying, other = await start("dying"), await start("other", backend="sqlite")
     await start("third")  # or the snapshot waits for the checksum of the dead node
-    store, parts = NatsLog._store, itertools.count()
+    store, parts = Appender._store, itertools.count()
 
-    async def die_after_two(log, *record):
-        if log is dying._core.log and next(parts) == 2:
+    async def die_after_two(appender, *record):
+        if appender is dying._core.log._appender and next(parts) == 2:
             raise SystemError("killed")
-        return await store(log, *record)
+        return await store(appender, *record)
 
-    monkeypatch.setattr(NatsLog, "_store", die_after_two)
+    monkeypatch.setattr(Appender, "_store", die_after_two)
     with pytest.raises((CommitLogError, ProposalOutcomeUnknown, NotRunningError)):
         await dying.execute(Notes.fill, 500)
     await other.take_snapshot()  # with the parts, and the turn of the dead node
@@ -233,20 +233,20 @@ async def test_the_parts_of_a_node_that_died_change_nothing(start_with_small_pay
 )
 async def test_an_unknown_outcome_is_not_evaluated_again(start, monkeypatch, lands, expected):
     node, other = await start("node"), await start("other")
-    store, held = NatsLog._store, []
+    store, held = Appender._store, []
 
-    async def lose_the_answer(log, *record):
+    async def lose_the_answer(appender, *record):
         if b"doubt" in record[-1]:
             held.append(record)
             raise InDoubtError("no answer")
         if held and lands == "before":  # the next command has been evaluated without it
-            await store(log, *held.pop())
-        position = await store(log, *record)
+            await store(appender, *held.pop())
+        position = await store(appender, *record)
         if held:
-            await store(log, *held.pop())
+            await store(appender, *held.pop())
         return position
 
-    monkeypatch.setattr(NatsLog, "_store", lose_the_answer)
+    monkeypatch.setattr(Appender, "_store", lose_the_answer)
     with pytest.raises(ProposalOutcomeUnknown):
         await node.execute(Notes.add, "doubt")
     await node.execute(Notes.add, "next")
