@@ -146,6 +146,7 @@ def test_a_state_that_does_not_grow_is_partly_tested_unless_it_is_declared_bound
         CHECKS["SNAP-4"](None, bounded)
 
 
+@pytest.mark.slow
 def test_a_machine_with_a_capacity_passes_and_the_report_names_it(tmp_path):
     class Cache(Bank):
         def execute(self, accounts, command):

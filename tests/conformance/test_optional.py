@@ -222,6 +222,7 @@ class Upgraded(InOrderOfArrival):
     same_commands_as = ("tally/1",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("third", "diverges"),
     [(Tally, False), (Miscounts, True), (Undeclared, False), (Upgraded, False)],

@@ -260,6 +260,7 @@ def test_a_record_that_a_restart_loses_is_found(tmp_path):
     assert [one.what for one in trial.run(CHECKS["STORE-3"])] == ["record 3 after a restart"]
 
 
+@pytest.mark.slow
 def test_a_log_in_use_is_refused_and_left_as_it_is(tmp_path):
     def contents():
         with closing(sqlite3.connect(tmp_path / "used")) as db:

@@ -38,6 +38,7 @@ def is_compacted(etcd, revision):
     return not etcd.ask(0, "kv/range", key="AA==", revision=revision, serializable=True)
 
 
+@pytest.mark.slow
 async def test_history_is_compacted_only_if_asked(etcd):
     revision = put(etcd, "other")  # another test may have compacted the earlier ones
     async with etcd.opened() as store, etcd.opened(compact=True) as compacting:

@@ -162,6 +162,7 @@ def test_what_is_appended_is_read_after_every_reopening(
     log.close()
 
 
+@pytest.mark.slow
 def test_large_and_many_records_are_found_from_the_middle(tmp_path):
     log = opened(tmp_path / "log", segment_bytes=3 << 20)
     payloads = [bytes([n % 256]) * (2_600_000 if n % 50 == 0 else 3000) for n in range(1, 301)]
@@ -387,6 +388,7 @@ def to_damage(files: dict[str, bytes], synced: int) -> dict[str, bytes]:
     return {name: files[name] for name in (newest, "SYNCED")}
 
 
+@pytest.mark.slow
 def test_a_cut_at_every_byte_of_every_file_is_a_torn_tail_or_damage(small_log, tmp_path):
     files, synced = small_log
     newest = max(name for name in files if name.endswith(".seg"))
@@ -412,6 +414,7 @@ def test_a_cut_at_every_byte_of_every_file_is_a_torn_tail_or_damage(small_log, t
     assert {(True, None), (False, None)} | kept == outcomes
 
 
+@pytest.mark.slow
 def test_a_flip_at_every_byte_of_every_file_is_damage_or_an_unsynced_tail(small_log, tmp_path):
     files, synced = small_log
     newest = max(name for name in files if name.endswith(".seg"))

@@ -144,6 +144,7 @@ def test_every_cut_and_addition_is_found(sealed: tuple[Path, SnapshotMetadata], 
             verify(directory, metadata)
 
 
+@pytest.mark.slow
 def test_a_manifest_altered_with_its_checksum_never_escapes_the_snapshot_errors(
     sealed: tuple[Path, SnapshotMetadata],
 ) -> None:

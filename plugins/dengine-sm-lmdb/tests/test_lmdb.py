@@ -100,6 +100,7 @@ def test_max_readers_limits_the_views(tmp_path: Path) -> None:
         [engine.view() for _ in range(10)]
 
 
+@pytest.mark.slow
 async def test_a_key_limit_in_the_log_holds_until_it_is_raised(tmp_path: Path) -> None:
     def node_with(**options: int) -> Node:
         section = StateMachineSection("lmdb", options)

@@ -122,6 +122,7 @@ async def test_a_server_that_acknowledges_early_is_refused(database, tmp_path, n
             database.set(name, "on")
 
 
+@pytest.mark.slow
 async def test_a_role_needs_only_a_schema_of_its_own(database, tmp_path):
     database.primary.sql(
         "CREATE ROLE plain LOGIN PASSWORD 'a b@/+'",
