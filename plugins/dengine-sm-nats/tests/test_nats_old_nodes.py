@@ -84,7 +84,6 @@ async def test_a_key_value_cluster_upgrades_node_by_node(old, cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive  # the next test upgrades such a cluster, too
 async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_path):
     first, second, third = cluster.targets
     cluster.start(old, "Shop")
