@@ -90,12 +90,14 @@ def program(*sources: str) -> Any:
 
 
 @contextmanager
-def python(*arguments: str) -> Iterator[Any]:
+def python(*arguments: str, stdin: int | None = None) -> Iterator[Any]:
     """Run a process that can import this module; it ends with the block."""
     path = filter(None, [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")])
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(path)}
     words = [sys.executable, "-u", *arguments]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, env=environment) as process:
+    with subprocess.Popen(
+        words, stdin=stdin, stdout=subprocess.PIPE, text=True, env=environment
+    ) as process:
         try:
             yield process
         finally:

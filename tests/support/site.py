@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
+from hashlib import sha256
+
 from support.applications import node_of, program
 
 SITE = """
@@ -46,6 +49,8 @@ class Site(Machine):
     def show(self, code: str) -> str:
         return repr(eval(code, globals() | {"self": self}))
 """
+USERS_ONLY = SITE[SITE.index("    named:") : SITE.index("    #Site")], ""
+"""The edit that leaves one field. Each field adds to the time that a node takes to start."""
 
 
 def source(*edits, more="", **additions):
@@ -59,6 +64,10 @@ def source(*edits, more="", **additions):
 
 def site(*edits, **options):
     return program(source(*edits, **options)).Site
+
+
+def small_site(*edits, **options):
+    return site(USERS_ONLY, *edits, **options)
 
 
 def version_2(convert="old", field="users: Table[int, User]"):
@@ -75,3 +84,18 @@ async def run(machine, directory, do=None, show="0"):
         if do is not None:
             await node.execute(machine.do, do)
         return await node.query(machine.show, show)
+
+
+async def prepared(directory, *steps):
+    """Return the `Site` of each step's source, with data on which it has run the step's command.
+
+    The steps run once; tests that ask for the same ones get a copy from beside their directory.
+    """
+    original = directory.with_name(f"site-{sha256(repr(steps).encode()).hexdigest()[:16]}")
+    machines = [program(text).Site for text, _ in steps]
+    if not original.exists():
+        for machine, (_, do) in zip(machines, steps, strict=True):
+            await run(machine, directory, do)
+        directory.rename(original)
+    shutil.copytree(original, directory, dirs_exist_ok=True)
+    return machines
