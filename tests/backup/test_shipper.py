@@ -240,6 +240,8 @@ async def test_the_configured_interval_spaces_the_shipments(data, target, clocks
 
     times_s, write_range = [], layout.write_range
     monkeypatch.setattr(layout, "write_range", timed)
+    # A check that finds the node idle also ships a write that arrives meanwhile.
+    monkeypatch.setattr("dengine_sm._backup.schedule.CHECK_S", 1e9)
     async with node_on(data, target, interval_s="5m") as node:
         for _ in range(3):
             await shipped(node)
