@@ -241,17 +241,21 @@ def test_a_replayed_assignment_fails_as_it_did():
 
 @pytest.mark.parametrize("place", ["users", "named", "queue"])
 async def test_older_code_keeps_newer_fields_or_is_refused(tmp_path, place):
-    new, keys = site(User="nick: str = ''"), "'ab'" if place == "named" else "(1, 2)"
+    unused = [
+        (f" {one}:", f" # {one}:") for one in ("users", "named", "queue", "owner") if one != place
+    ]
+    old, new = site(*unused), site(*unused, User="nick: str = ''")
+    keys = "'ab'" if place == "named" else "(1, 2)"
     values = "self.queue" if place == "queue" else f"self.{place}.values()"
 
     def assigned(users):
         return f"self.{place} = " + (users if place == "queue" else f"dict(zip({keys}, {users}))")
 
-    await run(site(), tmp_path, "pass")
+    await run(old, tmp_path, "pass")
     await run(new, tmp_path, assigned("[User('ann', nick='a'), User('bob', nick='b')]"))
-    await run(site(), tmp_path, assigned(f"[*{values}][::-1]"))
+    await run(old, tmp_path, assigned(f"[*{values}][::-1]"))
     with pytest.raises(CommandFailed, match=r"User\.nick, and would lose its value"):
-        await run(site(), tmp_path, assigned(f"[*map(dataclasses.replace, {values})]"))
+        await run(old, tmp_path, assigned(f"[*map(dataclasses.replace, {values})]"))
 
     assert await run(new, tmp_path, show=f"[one.nick for one in {values}]") == "['b', 'a']"
 

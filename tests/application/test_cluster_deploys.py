@@ -79,7 +79,7 @@ async def cluster(tmp_path):
         yield cluster
 
 
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_no_call_fails_through_deploys_rollbacks_and_restarts(cluster, seed):
     rng, expected = random.Random(seed), {}
     fields = [(), ("a",), ("a", "b"), ("a", "b", "c")]

@@ -21,6 +21,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.applications import MINUTE, Inventory, OutOfStock, at_the_end_of_the_stack
+from support.effort import EFFORT
 
 from dengine_sm import Machine, command
 from dengine_sm.application._containers.containers import collect
@@ -153,7 +154,7 @@ def content(container: Any, kind: type) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-@settings(max_examples=150, deadline=None, derandomize=True)
+@settings(max_examples=50 * EFFORT, deadline=None, derandomize=True)
 @given(rng=st.randoms(use_true_random=True))
 def test_a_field_behaves_as_pythons_own_through_nested_rollbacks(kind: type, rng: Any) -> None:
     annotation, steps = KINDS[kind]

@@ -422,6 +422,11 @@ def test_a_crash_and_the_status_read_the_same_however_many_have_crashed(monkeypa
     assert reads(1000) == reads(10)
 
 
+def unpacked(tmp_path, commit):
+    """Return an earlier release from a directory that tests share, so that it is compiled once."""
+    return Release.from_history(tmp_path.with_name(f"release-{commit}"), commit)
+
+
 def look_with(release, source, location, *calls):
     """Start a class on an earlier release; return what `look` does."""
     script = (
@@ -439,7 +444,7 @@ def look_with(release, source, location, *calls):
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", ["601bf51", "117e0d6"])
 def test_an_earlier_release_runs_a_crashed_timer_only_after_a_retry(tmp_path, commit):
-    release, data = Release.from_history(tmp_path / "release", commit), tmp_path / "data"
+    release, data = unpacked(tmp_path, commit), tmp_path / "data"
     crash_shipping(data)
     assert look_with(release, shop_source(), data) == []
     assert look_with(release, shop_source(""), data) == []  # it deletes the unused signature
@@ -453,7 +458,7 @@ def test_an_earlier_release_runs_a_crashed_timer_only_after_a_retry(tmp_path, co
 
 @pytest.mark.slow
 def test_the_timers_that_0_4_0_has_deleted_do_not_hold_up_the_others(tmp_path):
-    release, data = Release.from_history(tmp_path / "release", "117e0d6"), tmp_path / "data"
+    release, data = unpacked(tmp_path, "117e0d6"), tmp_path / "data"
     look_with(release, shop_source("1 / 0"), data, "plan", "plan")
     crash_shipping(data)
     target = "--target", data
@@ -472,7 +477,7 @@ def test_the_timers_that_0_4_0_has_deleted_do_not_hold_up_the_others(tmp_path):
 def test_a_retry_on_a_shared_log_needs_no_code_and_may_run_on_0_4_0(tmp_path, request, monkeypatch):
     dsn = request.getfixturevalue("postgres_dsn")
     url = f"{dsn}{'&' if '?' in dsn else '?'}schema=s{uuid.uuid4().hex}"
-    release = Release.from_history(tmp_path / "release", "117e0d6")
+    release = unpacked(tmp_path, "117e0d6")
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new"))
     crash_shipping(url)
     with connect(broken := shop("1 / 0"), url) as app:

@@ -7,6 +7,7 @@ from itertools import pairwise
 from zoneinfo import ZoneInfo
 
 import pytest
+from support.effort import EFFORT
 
 from dengine_sm import Machine, command, cron
 from dengine_sm.application._model.cron import next_run
@@ -69,7 +70,7 @@ def test_runs_agree_with_a_scan_of_minutes(name, day):
     clock = [(int(t.timestamp()) * 1000, t.astimezone(zone).replace(tzinfo=None)) for t in times]
     changed_ms = [ms for (_, a), (ms, b) in pairwise(clock) if b - a != MINUTE] or [clock[2000][0]]
     count = 0
-    for _ in range(30):
+    for _ in range(15 * EFFORT):
         fields = [
             field(rng, 0, 59, [0, 10, 15, 30, 45, 59]),
             field(rng, 0, 23, [0, 1, 2, 3, 9, 23]),

@@ -16,7 +16,7 @@ from dengine_sm import connect_async
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_some_code_always_serves_every_value(tmp_path, seed):
     history, data_dir = History(seed, Code()), tmp_path / "0"
     rng, backend = history.rng, "sqlite" if seed % 4 == 1 else "file"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import re
+import shutil
 import sys
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -15,7 +16,7 @@ import pytest
 from application.test_index_builds import contents
 from support.applications import application_of, builder, node_of, program, rows_of
 from support.polling import until_result
-from support.site import run, site, version_2
+from support.site import USERS_ONLY, prepared, run, site, small_site, source, version_2
 
 from dengine_sm import CommandFailed, ManualClock, UniqueViolation
 from dengine_sm.application import SchemaError, Task
@@ -83,10 +84,10 @@ async def test_older_code_keeps_which_fields_of_a_model_are_set(tmp_path):
     ],
 )
 async def test_older_code_fails_where_it_would_lose_a_field(tmp_path, change):
-    old, new = site(), site(User=NICK, Address="zip: int = 0")
-    await run(old, tmp_path, "pass")
     user = "User('ann', visited=[Address('x', 1), Address('y')], nick='a')"
-    before = await run(new, tmp_path, filled(user) + ";self.queue.append(User('b'))", each("one"))
+    fill = filled(user) + ";self.queue.append(User('b'))"
+    old, new = await prepared(tmp_path, (source(), "pass"), (source(**NEWER), fill))
+    before = await run(new, tmp_path, show=each("one"))
 
     with pytest.raises(CommandFailed, match=r"lacks the field \w+\.(zip|nick), and would lose"):
         await run(old, tmp_path, change)
@@ -108,19 +109,18 @@ async def test_older_code_fails_where_it_would_lose_a_field(tmp_path, change):
         "self.users[1].visited.insert(0, Address('x'))",
     ],
 )
-async def test_older_code_moves_records_as_newer_code_does(tmp_path, change):
+async def test_older_code_moves_records_as_newer_code_does(tmp_path, tmp_path_factory, change):
     edits = [("dataclass\nclass Address", "dataclass(frozen=True)\nclass Address")]
-    old, new = (site(*edits, more="import copy", **more) for more in ({}, NEWER))
+    older, newer = (source(*edits, more="import copy", **more) for more in ({}, NEWER))
     user = "User(str(n), visited=[Address('x', n), Address('x', -n)], nick=str(n))"
-    fill, states = f"for n in 1, 2: self.users[n] = {user}; self.queue.append({user})", []
+    fill = f"for n in 1, 2: self.users[n] = {user}; self.queue.append({user})"
+    old, new = await prepared(tmp_path, (older, "pass"), (newer, fill))
+    twin = shutil.copytree(tmp_path, tmp_path_factory.mktemp("twin") / "data")
+    state = "self.users, self.queue, self.named"
 
-    for at, machine in enumerate([old, new]):
-        await run(old, directory := tmp_path / str(at), "pass")
-        await run(new, directory, fill)
-        await run(machine, directory, change)
-        states.append(await run(new, directory, show="self.users, self.queue, self.named"))
+    await run(old, tmp_path, change)
 
-    assert states[0] == states[1]
+    assert await run(new, tmp_path, show=state) == await run(new, twin, change, state)
 
 
 @pytest.mark.parametrize(
@@ -138,8 +138,10 @@ async def test_a_value_that_older_code_lacks_fails_only_the_calls_that_read_it(
     tmp_path, edit, value
 ):
     indexes = "table()", "table(indexes=['age', 'plan'])"
-    old, new = site(indexes), site(indexes, edit)
-    await run(old, tmp_path, "self.users[0] = User('ann', 5)")
+    [old] = await prepared(
+        tmp_path, (source(USERS_ONLY, indexes), "self.users[0] = User('ann', 5)")
+    )
+    new = small_site(indexes, edit)
     await run(new, tmp_path, f"self.users[1] = self.users[0]; self.users[2] = User('b', {value})")
 
     with pytest.raises(CommandFailed, match="only newer code can read a stored value"):
@@ -152,7 +154,10 @@ async def test_a_value_that_older_code_lacks_fails_only_the_calls_that_read_it(
 
 
 async def test_older_code_maintains_an_index_on_a_field_that_it_lacks(tmp_path, monkeypatch):
-    old, new = site(), site(("table()", "table(unique=['nick'])"), User="nick: str = 'none'")
+    old, new = (
+        small_site(),
+        small_site(("table()", "table(unique=['nick'])"), User="nick: str = 'none'"),
+    )
     await run(old, tmp_path, "self.users[1] = User('ann')")
     await run(new, tmp_path, "self.users[1].nick = 'a'")
     declared = Target(1, declarations_of(new))  # as if a newer worker were live
@@ -168,18 +173,18 @@ async def test_older_code_maintains_an_index_on_a_field_that_it_lacks(tmp_path, 
 
 @pytest.mark.slow
 async def test_only_a_class_that_was_in_force_may_lack_something(tmp_path):
-    first, second = site(), site(User=NICK)
-    for machine in (first, second, site(User=NICK, Site="motto: str = ''")):
+    first, second = small_site(), small_site(User=NICK)
+    for machine in (first, second, small_site(User=NICK, Site="motto: str = ''")):
         await run(machine, tmp_path, "pass")
 
     async with node_of(first, tmp_path) as node:
         assert "motto" in (await node.describe_machine())["newer_data"]
     await run(second, tmp_path, "pass")
-    for other in (site(Site="motto: str = ''"), site(User="nik: str = ''")):
+    for other in (small_site(Site="motto: str = ''"), small_site(User="nik: str = ''")):
         with pytest.raises(SchemaError, match="the stored field nick is missing"):
             await run(other, tmp_path)
     with pytest.raises(SchemaError, match="Add these to the earlier version, too"):
-        await run(site(more=version_2()), tmp_path)
+        await run(small_site(more=version_2()), tmp_path)
 
 
 async def test_an_addition_is_stored_with_the_first_command(tmp_path):
@@ -222,8 +227,16 @@ async def test_a_dropped_record_field_is_deleted_and_its_name_is_free(
 @pytest.mark.parametrize(
     ("before", "after", "text"),
     [
-        (site(User=NICK), site(User="__dropped__ = ['nick']"), "users: deletes the field nick"),
-        (site(Site="a: int = 0"), site(("(Machine)", "(Machine, dropped=['a'])")), "a: deletes"),
+        (
+            small_site(User=NICK),
+            small_site(User="__dropped__ = ['nick']"),
+            "users: deletes the field nick",
+        ),
+        (
+            small_site(Site="a: int = 0"),
+            small_site(("(Machine)", "(Machine, dropped=['a'])")),
+            "a: deletes",
+        ),
     ],
 )
 async def test_a_drop_ends_the_way_back(tmp_path, before, after, text):
@@ -249,8 +262,8 @@ async def test_a_rollback_repeats_no_drop(tmp_path):
 
 @pytest.mark.parametrize("edits", [[], [MODEL]])
 async def test_a_rename_changes_no_row(tmp_path, edits):
-    old = site(UNIQUE, *edits)
-    new = site(
+    old = small_site(UNIQUE, *edits)
+    new = small_site(
         ("name: str", "login: Annotated[str, StoredAs('name')]"),
         (
             "users: Table[int, User] = table()",
@@ -284,14 +297,14 @@ async def test_a_rename_changes_no_row(tmp_path, edits):
 )
 def test_a_rename_or_drop_that_cannot_work_is_refused(line, message):
     with pytest.raises(TypeError, match=re.escape(message)):
-        site(User=line)
+        small_site(User=line)
 
 
 @pytest.mark.parametrize(("wide", "expected"), [("float", "5.0"), ("Decimal", "Decimal('5')")])
 async def test_a_widened_value_has_the_wider_type_and_keeps_its_index(tmp_path, wide, expected):
     indexes = "table()", "table(indexes=['age'])"
-    await run(site(indexes), tmp_path, "self.users[1] = User('ann', 5)")
-    new = site(indexes, ("age: int = 0", f"age: {wide} = {wide}(0)"))
+    await run(small_site(indexes), tmp_path, "self.users[1] = User('ann', 5)")
+    new = small_site(indexes, ("age: int = 0", f"age: {wide} = {wide}(0)"))
     shown = f"self.users.index('age').find({expected}).first()[1].age"
 
     assert [await run(new, tmp_path, do, shown) for do in (None, "pass")] == [expected] * 2
@@ -335,7 +348,7 @@ async def test_a_tuple_among_others_in_a_key_keeps_its_fields(tmp_path):
 
 @pytest.mark.slow
 async def test_a_rollback_builds_an_index_over_keys_that_it_cannot_read(tmp_path):
-    old, new = site(UNIQUE), site(("Table[int, User]", "Table[int | str, User]"))
+    old, new = small_site(UNIQUE), small_site(("Table[int, User]", "Table[int | str, User]"))
     await run(old, tmp_path, "self.users[1] = User('ann')")
     await run(new, tmp_path, "self.users['k' * 300] = User('eve')")
 
@@ -348,32 +361,37 @@ async def test_a_rollback_builds_an_index_over_keys_that_it_cannot_read(tmp_path
 
 @pytest.mark.slow
 async def test_a_version_keeps_the_indexes_that_it_does_not_declare(tmp_path):
-    await run(site(UNIQUE), tmp_path, "self.users[1] = User('ann')")
-    alone = site(("(Machine)", "(Machine, version=2)"), (" = table()", ""))
+    await run(small_site(UNIQUE), tmp_path, "self.users[1] = User('ann')")
+    alone = small_site(("(Machine)", "(Machine, version=2)"), (" = table()", ""))
 
-    for machine in (site(UNIQUE, more=version_2()), alone):
+    for machine in (small_site(UNIQUE, more=version_2()), alone):
         with pytest.raises(UniqueViolation):
             await run(machine, tmp_path, "self.users[2] = User('ann')")
-    await run(site(("(Machine)", "(Machine, version=2)")), tmp_path, "self.users[2] = User('ann')")
+    await run(
+        small_site(("(Machine)", "(Machine, version=2)")), tmp_path, "self.users[2] = User('ann')"
+    )
     with pytest.raises(SchemaError, match="an index cannot be built"):
-        await run(site(UNIQUE, more=version_2()), tmp_path)
+        await run(small_site(UNIQUE, more=version_2()), tmp_path)
 
 
 @pytest.mark.slow
 async def test_a_version_cannot_lose_a_unique_index_unless_it_says_so(tmp_path):
-    await run(site(UNIQUE), tmp_path, "self.users[1] = User('ann')")
+    await run(small_site(UNIQUE), tmp_path, "self.users[1] = User('ann')")
 
     with pytest.raises(SchemaError, match="users: would lose the unique index 'name'"):
-        await run(site(UNIQUE, more=version_2("Address()", "users: Table[int, Address]")), tmp_path)
+        await run(
+            small_site(UNIQUE, more=version_2("Address()", "users: Table[int, Address]")), tmp_path
+        )
     await run(
-        site(UNIQUE, more=version_2("Address()", "users: Table[int, Address] = table()")), tmp_path
+        small_site(UNIQUE, more=version_2("Address()", "users: Table[int, Address] = table()")),
+        tmp_path,
     )
 
 
 @pytest.mark.slow
 async def test_an_index_has_the_values_that_were_stored_when_a_converter_varies(tmp_path):
-    await run(site(UNIQUE), tmp_path, "for n in range(600): self.users[n] = User(str(n))")
-    new = site(UNIQUE, more=version_2("User(str(uuid.uuid4()))"))
+    await run(small_site(UNIQUE), tmp_path, "for n in range(600): self.users[n] = User(str(n))")
+    new = small_site(UNIQUE, more=version_2("User(str(uuid.uuid4()))"))
 
     found = "all(self.users.index('name').find(one.name) for one in self.users.values())"
     assert await run(new, tmp_path, show=found) == "True"
@@ -383,19 +401,19 @@ async def test_an_index_has_the_values_that_were_stored_when_a_converter_varies(
     ("new", "error", "problems"),
     [
         (
-            site(UNIQUE, User=NICK),
+            small_site(UNIQUE, User=NICK),
             SchemaError,
             ["users[2] does not fit the index 'name': users[0]"],
         ),
         (
-            site(more=version_2("User(str(1 // old.age))")),
+            small_site(more=version_2("User(str(1 // old.age))")),
             ConversionFailed,
             ["users[0]: ", "users[2]: "],
         ),
     ],
 )
 async def test_a_failed_deploy_names_the_rows_and_changes_nothing(tmp_path, new, error, problems):
-    old = site()
+    old = small_site()
     async with node_of(old, tmp_path) as node:
         await node.execute(old.do, "for n in range(3): self.users[n] = User(str(n % 2), n % 2)")
         before = rows_of(node)
@@ -410,8 +428,8 @@ async def test_a_failed_deploy_names_the_rows_and_changes_nothing(tmp_path, new,
 
 
 async def test_a_rehearsal_checks_only_the_rows_that_have_changed_since(tmp_path):
-    old, seen = site(), []
-    new = site(
+    old, seen = small_site(), []
+    new = small_site(
         more=version_2(
             "seen.append(old.age) or old", "users: Table[int, User] = table(unique=['name'])"
         )
@@ -511,10 +529,12 @@ async def test_a_timer_that_older_code_cannot_run_waits_for_the_newer(tmp_path, 
 
 async def test_a_timer_that_writes_an_addition_deploys_it(tmp_path):
     clock = ManualClock()
-    async with builder(old := site(), tmp_path).clock(clock).build() as node:
+    async with builder(old := small_site(), tmp_path).clock(clock).build() as node:
         await node.execute(old.do, LATER % "do, 'self.motto = \"b\"'")
 
-    async with builder(new := site(Site="motto: str = ''"), tmp_path).clock(clock).build() as node:
+    async with (
+        builder(new := small_site(Site="motto: str = ''"), tmp_path).clock(clock).build() as node
+    ):
         clock.advance(1)
         await node.tick()
 
@@ -575,10 +595,10 @@ def edited_job(value: T) -> None:
 async def test_the_argument_of_a_task_survives_an_edit(tmp_path, monkeypatch, before, after, value):
     with monkeypatch.context() as patch:
         patch.setattr(TaskRunner, "_start_due", lambda _: False)
-        await run(site(more=JOB % before), tmp_path, f"after_commit(edited_job, {value})")
+        await run(small_site(more=JOB % before), tmp_path, f"after_commit(edited_job, {value})")
     Task._known.pop("edited_job")
 
-    async with node_of(new := site(more=JOB % after), tmp_path) as node:
+    async with node_of(new := small_site(more=JOB % after), tmp_path) as node:
         await until_result(node.describe_machine, lambda one: "tasks" not in one)
 
         assert await node.query(new.show, f"seen == [{value}]") == "True"
@@ -586,7 +606,7 @@ async def test_the_argument_of_a_task_survives_an_edit(tmp_path, monkeypatch, be
 
 
 async def test_a_task_is_not_mistaken_for_a_namesake_that_existed_beside_it(tmp_path, monkeypatch):
-    old, new = (site(more=JOB % "T = int") for _ in range(2))
+    old, new = (small_site(more=JOB % "T = int") for _ in range(2))
     with monkeypatch.context() as patch:
         patch.setattr(TaskRunner, "_start_due", lambda _: False)
         await run(new, tmp_path, "after_commit(edited_job, 1)")

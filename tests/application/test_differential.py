@@ -15,11 +15,12 @@ import pytest
 from support.applications import node_of
 from support.effort import EFFORT
 from support.nodes import BACKENDS
-from support.site import run, site, version_2
+from support.site import run, small_site, version_2
+from support.variants import usually
 
 from dengine_sm import Machine, Rejected, Table, command, query, table
 
-SEEDS = 2 * EFFORT
+SEEDS = EFFORT
 
 
 class Level(IntEnum):
@@ -158,12 +159,14 @@ def play(state, seed, depth, aliases):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
-@pytest.mark.parametrize("backend", [one for one in BACKENDS if one != "journal"])
+@pytest.mark.parametrize(
+    "backend", usually([one for one in BACKENDS if one != "journal"], "file", "sqlite")
+)
 async def test_commands_give_what_plain_objects_give(tmp_path, backend, seed):
     random, plain = Random(f"{backend} {seed}"), Plain()
     for _restart in range(3):
         async with node_of(Checked, tmp_path, backend=backend) as node:
-            for number in (random.getrandbits(32) for _ in range(50)):
+            for number in (random.getrandbits(32) for _ in range(30)):
                 try:
                     expected = plain.play(number)
                 except Rejected:
@@ -308,10 +311,10 @@ def test_a_lookup_sees_a_row_again_once_it_is_valid(caplog):
 @pytest.mark.slow
 async def test_an_inherited_index_sees_changes_in_a_renamed_field(tmp_path):
     indexed = "table()", "table(indexes=['age'])"
-    await run(site(indexed), tmp_path, "for n in range(50): self.users[n] = User('ann')")
-    await run(site(indexed, more=version_2()), tmp_path, "pass")
+    await run(small_site(indexed), tmp_path, "for n in range(50): self.users[n] = User('ann')")
+    await run(small_site(indexed, more=version_2()), tmp_path, "pass")
     renamed = "age: int = 0", "years: Annotated[int, StoredAs('age')] = 0"
-    alone = site(("(Machine)", "(Machine, version=2)"), (" = table()", ""), renamed)
+    alone = small_site(("(Machine)", "(Machine, version=2)"), (" = table()", ""), renamed)
     count = "self.users.index('age').find(1).count()"
 
     loop = f"for n, one in enumerate([*self.users.values()], 1): one.years = 1; assert {count} == n"

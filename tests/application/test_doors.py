@@ -326,8 +326,13 @@ async def by_shell(address, name, arguments):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["command", "query"])
-@pytest.mark.parametrize("case", CALLS)
-async def test_all_doors_agree(doors, kind, case):
+async def test_all_doors_agree(doors, kind):
+    for case in CALLS:  # no call changes the state
+        print(case)
+        await require_agreement(doors, kind, case)
+
+
+async def require_agreement(doors, kind, case):
     (address, doors), (name, arguments, expected) = doors, CALLS[case]
     call, before = Doors.operations[f"{kind}_{name}"], deepcopy(arguments)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.applications import node_of, program
-from support.site import run, site
+from support.site import run, small_site
 
 from dengine_sm import CommandFailed, Machine, Part, connect
 from dengine_sm.application import SchemaError
@@ -179,13 +179,13 @@ def test_a_strict_machine_refuses_a_cron_expression_with_seconds():
 
 async def test_a_strict_machine_refuses_a_doubtful_deploy(tmp_path):
     token = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
-    await run(site(), tmp_path, "self.users.add(User('ann'))")
+    await run(small_site(), tmp_path, "self.users.add(User('ann'))")
 
     with pytest.raises(SchemaError, match="share one value of its factory"):
-        await run(site(STRICT, User=token), tmp_path, "pass")
+        await run(small_site(STRICT, User=token), tmp_path, "pass")
 
-    await run(site(User=token), tmp_path, "pass")
-    assert await run(site(STRICT, User=token), tmp_path, "pass", "len(self.users)") == "1"
+    await run(small_site(User=token), tmp_path, "pass")
+    assert await run(small_site(STRICT, User=token), tmp_path, "pass", "len(self.users)") == "1"
 
 
 def test_the_manual_has_a_row_for_each_doubt():

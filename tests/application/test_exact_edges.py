@@ -4,7 +4,7 @@ import decimal
 import json
 
 from support.cli import cli
-from support.site import site
+from support.site import site, small_site
 
 from dengine_sm import Machine, command, connect
 from dengine_sm.client import BlockingClient
@@ -22,7 +22,7 @@ def test_a_blocking_client_carries_its_callers_decimal_context(tmp_path):
 
 
 def test_a_dump_by_old_code_has_the_newer_fields(tmp_path):
-    old, new = site(), site(User="nick: str = ''", Site="motto: str = 'hi'")
+    old, new = small_site(), small_site(User="nick: str = ''", Site="motto: str = 'hi'")
     for machine, code in (old, "pass"), (new, "self.users[1] = User('ann', nick='a')"):
         with connect(machine, tmp_path) as connection:
             connection.execute(machine.do, code)

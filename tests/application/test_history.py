@@ -21,6 +21,7 @@ from support.applications import (
     python,
 )
 from support.effort import EFFORT
+from support.variants import usually
 
 from dengine_sm import (
     ManualClock,
@@ -29,7 +30,7 @@ from dengine_sm import (
 )
 
 BACKENDS = ["file", "sqlite", "lmdb", *(["rocksdb"] if find_spec("dengine_sm_rocksdb") else [])]
-SEEDS = range(2 * EFFORT)
+SEEDS = range(EFFORT)
 
 SOURCE = """
 State = IntEnum("State", {states})
@@ -159,7 +160,7 @@ async def change(node: Node, ledger: Any, rng: random.Random, shown: str) -> str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", usually(BACKENDS, "file", "lmdb"))
 async def test_every_acknowledged_effect_stays(tmp_path: Path, backend: str, seed: int) -> None:
     rng, clock = random.Random(f"{backend} {seed}"), ManualClock()
     code, data_dir = Code(rng), tmp_path / "0"
@@ -233,7 +234,7 @@ async def test_a_process_that_is_killed_under_load_loses_no_effect(
     tmp_path: Path, backend: str
 ) -> None:
     rng, chains, acknowledged = random.Random(backend), program(VICTIM).Chains, {}
-    for life in SEEDS:
+    for life in range(2 * EFFORT):
         arguments = [str(tmp_path), backend, str(life)]
         with python("-c", IMPORTS + VICTIM, *arguments) as process:
             lines = [process.stdout.readline() for _ in range(rng.randrange(1, 400))]

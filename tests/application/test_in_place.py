@@ -13,7 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel
 from support.applications import node_of, program
-from support.site import site
+from support.effort import EFFORT
+from support.site import small_site
 
 from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query, table
 from dengine_sm.application._model.scope import Scope
@@ -252,7 +253,7 @@ STEPS = st.one_of(
 )
 
 
-@settings(derandomize=True)
+@settings(max_examples=30 * EFFORT, derandomize=True)
 @given(st.lists(STEPS, max_size=8))
 def test_items_that_a_command_holds_follow_their_list(steps):
     def play(queue):
@@ -428,7 +429,7 @@ def test_a_lookup_reads_nothing_that_an_insert_of_another_key_changes(box):
 
 
 def test_a_query_keeps_only_the_flat_values_that_it_holds_or_has_changed():
-    machine = site(
+    machine = small_site(
         ("visited: list[Address] = dataclasses.field(default_factory=list)", ""),
         ("home: Address | None = None", ""),
         more="import weakref",

@@ -8,9 +8,10 @@ import threading
 
 import pytest
 from support.applications import application_of, node_of, rows_of
+from support.effort import EFFORT
 from support.polling import until_async
 from support.shared_nodes import Cluster
-from support.site import site
+from support.site import site, small_site
 
 from dengine_sm import DeployPending, UniqueViolation
 from dengine_sm.application import SchemaError
@@ -76,12 +77,12 @@ def gate(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(EFFORT))
 async def test_a_build_that_follows_the_writes_equals_a_new_one(tmp_path, seed):
     rng, fields = random.Random(seed), "nick: str | None = None\n    tags: tuple[int, ...] = ()"
     fields += "\n    words: list[str] = dataclasses.field(default_factory=list)"
-    old = site(User=fields)
-    new = site(
+    old = small_site(User=fields)
+    new = small_site(
         ("table()", "table(indexes=['words'], unique=['name', ('age', 'nick')])"), User=fields
     )
 
@@ -112,7 +113,7 @@ async def test_a_build_that_follows_the_writes_equals_a_new_one(tmp_path, seed):
 async def test_a_write_makes_no_tree_be_built_again_and_a_deleted_row_leaves_no_trace(
     tmp_path, monkeypatch
 ):
-    old, new = site(), site(UNIQUE)
+    old, new = small_site(), small_site(UNIQUE)
     async with node_of(old, tmp_path) as node:
         fill = "for n in range(2000): self.users[n] = User(f'{n:04} ' + ('kept', 'secret')[n % 2])"
         await node.execute(old.do, fill)
@@ -130,7 +131,7 @@ async def test_a_write_makes_no_tree_be_built_again_and_a_deleted_row_leaves_no_
 
 @pytest.mark.slow
 async def test_a_cluster_commits_during_the_check_and_shows_its_progress(tmp_path, gate):
-    old, new = site(), site(UNIQUE)
+    old, new = small_site(), small_site(UNIQUE)
     async with Cluster(tmp_path) as cluster:
         service = await cluster.start(old)
         await service.execute(old.do, FILL)

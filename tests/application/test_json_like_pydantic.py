@@ -27,6 +27,7 @@ from pydantic import (
 )
 from pydantic.alias_generators import to_camel
 from releases.data import samples
+from support.effort import EFFORT
 
 from dengine_sm import Page
 from dengine_sm._base.json_text import HTTP, dumps, loads
@@ -209,7 +210,7 @@ def some_class(rng, depth):
     return type(name, (BaseModel,), body | {"model_config": config}), given
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(20 * EFFORT))
 def test_generated_classes_are_read_and_written_as_by_pydantic(seed):
     cls, given = some_class(random.Random(seed), 2)
     adapter = TypeAdapter(cls)

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from support.applications import node_of
-from support.site import run, site, version_2
+from support.site import run, small_site, version_2
 
 from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query, table
 
@@ -120,7 +120,7 @@ def test_a_value_that_was_freed_in_place_long_ago_can_be_assigned():
 
 async def test_an_edited_value_of_a_member_sorts_its_rows_again(tmp_path):
     def edited(free):
-        return site(
+        return small_site(
             ("Plan(Enum)", "Plan(IntEnum)"),
             ("FREE = 1", f"FREE = {free}"),
             ("= table()", "= table(indexes=['plan'])"),
@@ -185,8 +185,8 @@ def test_an_index_has_each_item_of_a_list_or_set_once():
 
 async def test_an_index_on_items_is_built_from_existing_rows(tmp_path):
     tags = "tags: set[str] = dataclasses.field(default_factory=set)"
-    await run(site(User=tags), tmp_path, "self.users[1] = User('', tags={'a', 'b'})")
-    indexed = site(("= table()", "= table(indexes=['tags'])"), User=tags)
+    await run(small_site(User=tags), tmp_path, "self.users[1] = User('', tags={'a', 'b'})")
+    indexed = small_site(("= table()", "= table(indexes=['tags'])"), User=tags)
 
     assert await run(indexed, tmp_path, "", "self.users.index('tags').range().count()") == "2"
 
@@ -206,8 +206,8 @@ async def test_a_generated_key_is_never_used_again(tmp_path):
 
 
 async def test_generated_keys_pass_those_that_were_given_and_survive_a_conversion(tmp_path):
-    await run(site(), tmp_path, "self.users[7] = User(''); del self.users[7]")
-    converted = site(more=version_2())
+    await run(small_site(), tmp_path, "self.users[7] = User(''); del self.users[7]")
+    converted = small_site(more=version_2())
 
     assert await run(converted, tmp_path, "self.users.add(User(''))", "[*self.users]") == "[8]"
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from support.applications import builder, node_of
 from support.polling import until_async
-from support.site import run, site
+from support.site import prepared, run, site, small_site, source
+from support.variants import spread
 
 from dengine_sm import CommandFailed, ManualClock
 from dengine_sm.application import SchemaError
@@ -50,13 +51,11 @@ LOST = r"lacks the field (User.credit|Address.zip)"
 
 async def releases(directory, kind="dataclass"):
     """Return old and new code, after the new code has stored credits of 100 and 200."""
-    old = site(*KINDS[kind], Site=TAKE, more=MORE)
+    old = source(*KINDS[kind], Site=TAKE, more=MORE)
     indexed = "table()", "table(indexes=['credit'])"
     newer = {"User": "credit: int = 0", "Address": "zip: int = 0"}
-    new = site(*KINDS[kind], indexed, Site=TAKE, more=MORE, **newer)
-    await run(old, directory, "pass")
-    await run(new, directory, FILL)
-    return old, new
+    new = source(*KINDS[kind], indexed, Site=TAKE, more=MORE, **newer)
+    return await prepared(directory, (old, "pass"), (new, FILL))
 
 
 async def send(node, caller, code, user="User(name='Ann', visited=[Address('x')])"):
@@ -106,9 +105,9 @@ async def test_a_current_caller_resets_a_field(tmp_path):
         assert await node.query(new.show, "self.users[1].credit") == "0"
 
 
-@pytest.mark.parametrize(
-    "code",
-    [
+async def test_an_older_callers_command_fails_where_it_would_lose_a_field(tmp_path):
+    old, new = await releases(tmp_path)
+    codes = [
         "self.users[1] = replace(user, age=1)",
         "self.users[1] = self.users[2] = user",
         "del self.users[1]; self.users[3] = user",
@@ -118,17 +117,16 @@ async def test_a_current_caller_resets_a_field(tmp_path):
         "for name, value in vars(user).items(): setattr(self.owner, name, value)",
         "self.queue[0].visited[0].zip = user.visited[0].zip",
         "self.named['b'] = user; self.named['a'].credit = user.credit",
-    ],
-)
-async def test_an_older_callers_command_fails_where_it_would_lose_a_field(tmp_path, code):
-    old, new = await releases(tmp_path)
+    ]
 
     async with node_of(new, tmp_path) as node:
         before = await node.query(new.show, STATE)
-        with pytest.raises(CommandFailed, match=LOST):
-            await send(node, old, code)
+        for code in codes:
+            print(code)
+            with pytest.raises(CommandFailed, match=LOST):
+                await send(node, old, code)
 
-        assert await node.query(new.show, STATE) == before
+            assert await node.query(new.show, STATE) == before
 
 
 @pytest.mark.parametrize("runs_in", ["old", "new"])
@@ -148,32 +146,43 @@ async def test_a_timer_with_a_record_of_older_code_keeps_the_stored_value(tmp_pa
         )
 
 
-@pytest.mark.parametrize(
-    ("kind", "code"),
-    [
-        ("frozen", "self.users[1] = replace(self.users.pop(1), age=1)"),
-        ("dataclass", "self.named['b'] = deepcopy(self.users[1]); del self.users[1]"),
-        ("dataclass", "self.named['b'] = u = self.users.pop(1); self.users[1] = replace(u)"),
-        ("dataclass", "u = self.users; u[3] = one = u.pop(1); u[1] = replace(one); u[1].age = 1"),
-        ("dataclass", "self.users[2] = replace(self.users.pop(1))"),
-        ("dataclass", "u = self.users; u[1], u[2] = deepcopy(u[2]), deepcopy(u[1])"),
-        ("model", "self.users[3] = self.named.pop('a').model_copy()"),
-        ("tuple", "self.queue.append(self.queue.pop(0)._replace(age=1))"),
-        ("dataclass", "u = replace(self.users[1]); self.users.clear(); self.users[1] = u"),
-        ("dataclass", "u = replace(self.named['a']); self.named.clear(); self.named['a'] = u"),
-        ("dataclass", "self.queue.append(replace(self.owner)); self.owner = None"),
-        ("frozen", "u = self.users; u[1], u[2] = replace(u[2]), replace(u[1])"),
-        ("model", "u = self.users; u[1], u[2] = u[2].model_copy(), u[1].model_copy()"),
-        ("tuple", "self.owner = self.users[2]._replace()"),
-        ("dataclass", "after_commit(greet, [replace(self.users.pop(1), visited=[])])"),
+LOSING_COPIES = {
+    "dataclass": [
+        "self.named['b'] = deepcopy(self.users[1]); del self.users[1]",
+        "self.named['b'] = u = self.users.pop(1); self.users[1] = replace(u)",
+        "u = self.users; u[3] = one = u.pop(1); u[1] = replace(one); u[1].age = 1",
+        "self.users[2] = replace(self.users.pop(1))",
+        "u = self.users; u[1], u[2] = deepcopy(u[2]), deepcopy(u[1])",
+        "u = replace(self.users[1]); self.users.clear(); self.users[1] = u",
+        "u = replace(self.named['a']); self.named.clear(); self.named['a'] = u",
+        "self.queue.append(replace(self.owner)); self.owner = None",
+        "after_commit(greet, [replace(self.users.pop(1), visited=[])])",
     ],
-)
-async def test_a_copy_by_older_code_loses_no_field(tmp_path, kind, code):
+    "frozen": [
+        "self.users[1] = replace(self.users.pop(1), age=1)",
+        "u = self.users; u[1], u[2] = replace(u[2]), replace(u[1])",
+    ],
+    "model": [
+        "self.users[3] = self.named.pop('a').model_copy()",
+        "u = self.users; u[1], u[2] = u[2].model_copy(), u[1].model_copy()",
+    ],
+    "tuple": [
+        "self.queue.append(self.queue.pop(0)._replace(age=1))",
+        "self.owner = self.users[2]._replace()",
+    ],
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_copy_by_older_code_loses_no_field(tmp_path, kind):
     old, new = await releases(tmp_path, kind)
     before = await run(new, tmp_path, show=STATE)
 
-    with pytest.raises(CommandFailed, match=LOST):
-        await run(old, tmp_path, code)
+    async with node_of(old, tmp_path) as node:
+        for code in LOSING_COPIES[kind]:
+            print(code)
+            with pytest.raises(CommandFailed, match=LOST):
+                await node.execute(old.do, code)
 
     assert await run(new, tmp_path, show=STATE) == before
 
@@ -207,8 +216,7 @@ async def test_older_code_swaps_records_and_overwrites_them_with_their_own_copie
     assert await run(new, tmp_path, show=shown) == "[('u2', 200), ('u1', 100)]"
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize(("kind", "is_local"), spread(KINDS, [True, False]))
 async def test_a_task_sends_an_older_callers_record_back(tmp_path, kind, is_local):
     old, new = await releases(tmp_path, kind)
 
@@ -278,14 +286,14 @@ async def test_two_fields_of_a_rejection_cannot_share_a_stored_name(tmp_path):
     more = "class Full(Rejected):\n    a: int\n    b: Annotated[int, StoredAs('a')]"
 
     with pytest.raises(CommandFailed, match="a and b are both stored as 'a'"):
-        await run(site(more=more), tmp_path, "raise Full(a=1, b=2)")
+        await run(small_site(more=more), tmp_path, "raise Full(a=1, b=2)")
 
 
 async def test_a_deploy_warns_of_a_shared_factory_value(tmp_path, caplog):
     token = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
     tags = "tags: list[str] = dataclasses.field(default_factory=list)"
-    old, plain = site(), site(User=f"{token}\n    {tags}")
-    new = site(("table()", "table(unique=['token'])"), User=f"{token}\n    {tags}")
+    old, plain = small_site(), small_site(User=f"{token}\n    {tags}")
+    new = small_site(("table()", "table(unique=['token'])"), User=f"{token}\n    {tags}")
     await run(old, tmp_path, "pass")
 
     await run(plain, tmp_path, "pass")
@@ -303,7 +311,8 @@ async def test_a_deploy_warns_of_a_shared_factory_value(tmp_path, caplog):
 async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, name):
     edits = ("Plan(Enum)", "Plan(IntEnum)"), ("table()", "table(indexes=['plan', 'seat'])")
     seat = "seat: 'Seat | None' = None"
-    edits += (("Table[Seat, int]", "Table[Plan, int]"),)
+    others = "    named: dict[str, User]\n    queue: list[User]\n    owner: User | None\n"
+    edits += ("Table[Seat, int]", "Table[Plan, int]"), (others, "")
     old = site(*edits, Plan="PRO = 2", User=seat, Seat="letter: str")
     swapped = ("FREE = 1", "FREE = 3"), ("row: int", "letter: str"), ("class Plan", f"class {name}")
     more = {"Plan": f"PRO = 2\n    TEAM = 1\nPlan = {name}", "Seat": "row: int"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.applications import node_of, program
+from support.variants import spread
 
 from dengine_sm import CommandFailed
 
@@ -96,16 +97,18 @@ async def shown(machine, directory, place):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "name"), [("dataclass", ""), *((one, "equal") for one in KINDS)])
+@pytest.mark.parametrize(("kind", "name"), spread(KINDS, ["equal", ""]))
 async def test_records_that_become_equal_to_others_are_no_copies(tmp_path, kind, name):
     old, new = shop(kind, NAME), shop(kind, NAME, TAG)
     await run(old, tmp_path, "pass")
+    await run(new, tmp_path, FILL % name)
 
     for place, code, expected in HARMLESS:
-        await run(new, tmp_path, FILL % name)
         await run(old, tmp_path, code)
 
-        assert expected == await shown(new, tmp_path, place), code
+        async with node_of(new, tmp_path) as node:
+            assert expected == await node.query(new.show, place), code
+            await node.execute(new.do, FILL % name)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 
 from dengine_sm import Machine, command
 from dengine_sm._base.codec import encode
@@ -23,7 +24,7 @@ EFFECTS = st.lists(
 )
 
 
-@settings(derandomize=True)
+@settings(max_examples=30 * EFFORT, derandomize=True)
 @given(EFFECTS, st.sampled_from([0, 300, 1 << 18]))
 def test_the_last_calls_since_a_purge_are_shown(effects, unread_bytes):
     recent, expected = recent_calls.RecentCalls(Notes), []

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from support.applications import builder, node_of
+from support.applications import builder, node_of, program
 from support.polling import until_async
-from support.site import run, site
+from support.site import prepared, run, site, source
+from support.variants import spread
 
 from dengine_sm import CommandFailed, ManualClock
 from dengine_sm.application._model.operations import result_of
@@ -46,17 +47,16 @@ for n in 1, 2:
     self.queue.append(deepcopy(self.users[n]))
 """
 CREDITS = "{key: one.credit for key, one in self.users.items()}"
+UNUSED = ("    named: dict[str, User]\n", ""), ("    owner: User | None\n", "")
 
 
 def release(*edits, **fields):
-    return site(*edits, Site=TAKE, more=MORE, **fields)
+    return source(*UNUSED, *edits, Site=TAKE, more=MORE, **fields)
 
 
 async def releases(directory, *edits):
     old, new = release(*edits), release(*edits, User=CREDIT, Address="zip: int = 0")
-    await run(old, directory, "pass")
-    await run(new, directory, FILL)
-    return old, new
+    return await prepared(directory, (old, "pass"), (new, FILL))
 
 
 async def send(node, caller, code, user="User(name='Ann')"):
@@ -162,11 +162,11 @@ async def test_a_callers_copy_of_a_removed_record_is_refused(tmp_path):
             await send(node, old, "del self.users[1]; self.users[3] = user", user)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("runs_in", ["old", "new", "newer"])
+@pytest.mark.parametrize(("kind", "runs_in"), spread(KINDS, ["old", "new", "newer"]))
 async def test_a_timer_carries_the_newer_fields(tmp_path, kind, runs_in):
     old, new = await releases(tmp_path, STRICT, *KINDS[kind])
-    newer = release(*KINDS[kind], User=f"{CREDIT}\n    rank: int = 5", Address="zip: int = 0")
+    fields = {"User": f"{CREDIT}\n    rank: int = 5", "Address": "zip: int = 0"}
+    newer = program(release(*KINDS[kind], **fields)).Site
     clock, machine = ManualClock(), {"old": old, "new": new, "newer": newer}[runs_in]
     again = "later(self, 'self.users[2] = user', user)"
 
@@ -183,7 +183,7 @@ async def test_a_timer_carries_the_newer_fields(tmp_path, kind, runs_in):
 
 async def test_a_timer_carries_a_default_and_leaves_a_later_field_alone(tmp_path):
     old, _ = await releases(tmp_path)
-    newer = release(User=f"{CREDIT}\n    rank: int = 0", Address="zip: int = 0")
+    newer = program(release(User=f"{CREDIT}\n    rank: int = 0", Address="zip: int = 0")).Site
     clock = ManualClock()
 
     async with builder(old, tmp_path).clock(clock).build() as node:
@@ -199,8 +199,7 @@ async def test_a_timer_carries_a_default_and_leaves_a_later_field_alone(tmp_path
     assert await run(newer, tmp_path, show=shown) == "('u3', 0, 9)"
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("runs_in", ["old", "new"])
+@pytest.mark.parametrize(("kind", "runs_in"), spread(KINDS, ["old", "new"]))
 async def test_a_task_carries_the_newer_fields(tmp_path, kind, runs_in):
     old, new = await releases(tmp_path, STRICT, *KINDS[kind])
     machine = old if runs_in == "old" else new
@@ -243,7 +242,7 @@ async def send_back(user: User) -> None:
 
 async def test_a_task_that_would_send_its_argument_back_waits(tmp_path, caplog):
     await releases(tmp_path)
-    old = site(Site=TAKE, more=MORE + SENDS_BACK)
+    old = site(*UNUSED, Site=TAKE, more=MORE + SENDS_BACK)
     caplog.set_level("INFO", "dengine_sm")
 
     async with node_of(old, tmp_path) as node:

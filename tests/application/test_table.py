@@ -11,7 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.applications import application_of, node_of, program, rows_of
+from support.effort import EFFORT
 from support.nodes import BACKENDS
+from support.variants import usually
 
 from dengine_sm import Machine, Page, Rejected, Table, UniqueViolation, command, query, table
 from dengine_sm._base.codec import decode
@@ -67,7 +69,7 @@ KINDS = [
 
 
 @pytest.mark.parametrize("values", KINDS)
-@settings(derandomize=True)
+@settings(max_examples=25 * EFFORT, derandomize=True)
 @given(st.data())
 def test_sort_keys_compare_as_their_values(values, data):
     one, other = data.draw(values), data.draw(values)
@@ -87,7 +89,7 @@ KEYS = st.integers(-30, 30)
 
 
 @pytest.mark.slow
-@settings(derandomize=True)
+@settings(max_examples=25 * EFFORT, derandomize=True)
 @given(st.lists(st.tuples(KEYS, st.none() | ORDERS), min_size=30, max_size=150), KEYS, KEYS)
 def test_a_table_agrees_with_a_sorted_dict(changes, start, stop):
     shop, model = Shop(), {}
@@ -131,7 +133,9 @@ def test_a_table_agrees_with_a_sorted_dict(changes, start, stop):
     assert {*shop.__scope__.commit()} - empty <= kept
 
 
-@pytest.mark.parametrize("backend", [one for one in BACKENDS if one != "journal"])
+@pytest.mark.parametrize(
+    "backend", usually([one for one in BACKENDS if one != "journal"], "file", "sqlite")
+)
 async def test_pages_follow_each_other_while_rows_change(tmp_path, backend):
     async with node_of(Shop, tmp_path, backend=backend) as node:
         await node.execute(Shop.place, {number: Order(number % 2) for number in range(500)})

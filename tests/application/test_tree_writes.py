@@ -13,6 +13,7 @@ from itertools import pairwise
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 
 from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query, table
 from dengine_sm._base.codec import encode
@@ -186,7 +187,7 @@ def test_a_replay_of_calls_gives_the_pages_of_release_0_3_0():
     assert sha256(repr(pages).encode()).hexdigest()[:16] == "c7d79204753e98e3"
 
 
-@settings(derandomize=True)
+@settings(max_examples=30 * EFFORT, derandomize=True)
 @given(st.lists(st.sampled_from([0, 1, 23, 24, 255, 256, 4096, 65_536]), max_size=30))
 def test_joined_strings_equal_their_encoding(sizes):
     strings = [*map(bytes, sizes)]
@@ -194,7 +195,7 @@ def test_joined_strings_equal_their_encoding(sizes):
     assert layout.encode_strings(strings) == encode(strings)
 
 
-@settings(derandomize=True)
+@settings(max_examples=30 * EFFORT, derandomize=True)
 @given(st.sets(st.lists(st.sampled_from([0, 1, 128]), max_size=4).map(bytes), min_size=2))
 def test_a_bound_is_the_shortest_start_above_the_entry_before(entries):
     for below, entry in pairwise(sorted(entries)):

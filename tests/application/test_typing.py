@@ -6,9 +6,11 @@ import re
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+ROOT = Path(__file__).parents[2]
 DOORS = ["node", "client", "later", "node.once('k')", "later.once('k')", "session"]
 BLOCKING = ["now", "blocking", "now.once('k')", "blocking.once('k')"]
 LINES = [
@@ -80,7 +82,10 @@ def check(directory, *arguments):
 
 @pytest.mark.slow
 def test_mypy_finds_the_wrong_calls(tmp_path):
-    report = check(tmp_path, "mypy")
+    if (cache := ROOT / ".mypy_cache").exists():  # that of `make lint`, which has the same settings
+        shutil.copytree(cache, tmp_path / cache.name)
+
+    report = check(tmp_path, "mypy", "--config-file", ROOT / "pyproject.toml")
 
     assert {*map(int, re.findall(r"^till.py:(\d+): error", report, re.M))} == WRONG, report
 

@@ -30,6 +30,7 @@ import pydantic
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 from typing_extensions import TypeAliasType
 
 from dengine_sm import Machine, Rejected, command
@@ -247,7 +248,7 @@ def test_a_shape_alone_gives_the_json_of_a_dump(hint: Any, value: Any) -> None:
 
 
 SEEDED = settings(
-    max_examples=25,
+    max_examples=10 * EFFORT,
     derandomize=True,
     database=None,
     deadline=None,

@@ -17,6 +17,7 @@ from support.applications import (
     node_of,
     program,
 )
+from support.effort import EFFORT
 from support.polling import until_result
 
 from dengine_sm import (
@@ -97,7 +98,7 @@ async def described(node: Node, name: str) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(2 * EFFORT))
 async def test_a_new_version_is_in_force_at_once_and_converts_across_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

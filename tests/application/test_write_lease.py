@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from uuid import uuid4
 
 import pytest
+from application.test_crashed_timers import unpacked
 from releases.data.game import Game, attempts
 from releases.processes import Release
 from support.applications import application_of
@@ -139,7 +140,7 @@ def test_release_0_4_0_applies_reservations_alike(tmp_path):
     ]
     old, new = (
         release.run("-c", REPLAY, json.dumps([one.hex() for one in entries]))
-        for release in (Release.from_history(tmp_path, RELEASE_0_4_0), Release())
+        for release in (unpacked(tmp_path, RELEASE_0_4_0), Release())
     )
 
     assert (old.stderr, old.stdout.count("\n"), old.stdout.count("reserved")) == ("", 9, 6)
@@ -180,7 +181,7 @@ def test_a_command_and_a_timer_that_hold_the_gil_commit(beside):
 
 
 def test_beside_release_0_4_0_such_a_command_fails_with_the_cause(beside, tmp_path):
-    with beside(Release.from_history(tmp_path / "release", RELEASE_0_4_0)) as game:
+    with beside(unpacked(tmp_path, RELEASE_0_4_0)) as game:
         with pytest.raises(CommandFailed, match=r"lost the write lease 3 times.*holds the GIL"):
             game.execute(Game.rank, 2 * write_lease.SILENT_S)
 
