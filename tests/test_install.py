@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from support.shell import Shell
+from support.variants import usually
 
 from dengine_sm._base.installation import bundled_plugins
 
@@ -62,7 +63,6 @@ class Environment(Shell):
         )
         self.link(["pip", "setuptools", *CORE["dependencies"]])
         copy_sources(directory / "a clone")
-        self.in_clone("git init; git add .; git -c user.name=test -c user.email= commit -m all")
 
     def in_clone(self, lines):
         return self.run(f"cd 'a clone'; {lines}")
@@ -95,9 +95,10 @@ def user(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["a clone", "wheels", "a git URL"])
-@pytest.mark.slow
+@pytest.mark.parametrize("way", usually(["a clone", "wheels", "a git URL"], "wheels", "a git URL"))
 def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
+    """The tests below install from a clone too, and follow its hints."""
+    user.in_clone("git init; git add .; git -c user.name=test -c user.email= commit -m all")
     user.link(EXTRAS["conformance"])
     user.in_clone(WAYS[way])
     user.run("pip uninstall --yes dengine-sm-sqlite")
@@ -116,7 +117,6 @@ def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.slow
 def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
     user.in_clone("pip install .")
 
@@ -130,16 +130,14 @@ def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
     install = user.run("dengine-sm new shop").splitlines()[0]
     assert install.startswith(hint)
     user.run(f"{install}; dengine-sm check shop")
+    follow_the_hint_to_the_legacy_distribution(user)
 
     shutil.rmtree(tmp_path / "a clone")
     hint = user.hint("dengine-sm check lmdb")
     assert hint == "pip install /path/to/clone /path/to/clone/plugins/dengine-sm-lmdb"
 
 
-@pytest.mark.slow
-@pytest.mark.slow
-def test_a_name_of_the_legacy_distribution_tells_how_to_install_it(user):
-    user.in_clone("pip install .")
+def follow_the_hint_to_the_legacy_distribution(user):
     program = "python -c 'from dengine_sm.files import FramedLog; print(FramedLog.__name__)'"
 
     error = user.run(program, code=1).splitlines()[-1]

@@ -8,7 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.effort import EFFORT
 from support.shell import Shell
+from support.variants import usually
 
 ROOT = Path(__file__).parents[2]
 
@@ -51,7 +53,7 @@ def test_macos_falls_back_to_fsync_only_where_a_full_sync_is_unsupported(mac):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["file", "rocksdb"])
+@pytest.mark.parametrize("backend", usually(["file", "rocksdb"], "file"))
 def test_a_node_on_macos_syncs_fully_and_survives_a_kill(mac, backend, tmp_path):
     with mac.node(f"--backend {backend}"):
         (tmp_path / "synced").write_text("")
@@ -96,6 +98,8 @@ def test_a_lock_on_macos_kills_a_process_that_outlives_its_job(mac):
 def test_the_kit_runs_on_macos(mac):
     pytest.importorskip("dengine_sm_rocksdb")
     checks = "start_ or crash_ or snap_4 or snap_5 or det_1"  # those that use the operating system
+    if EFFORT == 1:  # these two use it as crash_1 and crash_4 do
+        checks = f"({checks}) and not (crash_2 or snap_5)"
 
     output = mac.run(f"dengine-sm conformance rocksdb --profile quick -- -rs -k '{checks}'")
 

@@ -13,7 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.effort import EFFORT
 from support.shell import Shell
+from support.variants import usually
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -26,6 +28,8 @@ KEEPS_DATA = {
 }
 """The front pages show that data outlasts a run, and the guide's shell commands export its data."""
 TOOL_CACHES = {"__pycache__", ".hypothesis", ".pytest_cache"}
+LONG_CHECKS = ["crash_2", "crash_3", "crash_4", "read_4", "snap_4", "snap_5", "nodes", "its_twin"]
+"""The kit's searches for faults. Plugins always pass them; the pages' classes, in a longer run."""
 BANNED_WORDS = {
     r"behind|go(es)? on from": "before or after; in a log, this reads in either direction",
     r"(in|into|takes?|taken|taking|took) force": "takes effect, active",
@@ -67,13 +71,18 @@ def pages_with(pattern: str) -> list[Path]:
     return [page for page in others if re.search(pattern, code_of(page), re.M)]
 
 
+def scripts() -> set[Path]:
+    """Return the pages with code that a run of their tests does not cover."""
+    return ({*pages_with(".")} - {*pages_with(TEST)}) | {*pages_with("__main__")}
+
+
 def left_in(directory: Path, *written: str) -> set[str]:
     """Return the names that a run has left in its working directory for the next run to find."""
     return {path.name for path in directory.iterdir()} - {*written} - TOOL_CACHES
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", pages_with("."), ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", usually(pages_with("."), *scripts()), ids=lambda page: page.stem)
 def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text(code_of(page))
 
@@ -87,9 +96,10 @@ def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
 def test_tests_of_a_page_pass(page: Path, tmp_path: Path) -> None:
     (tmp_path / "test_page.py").write_text(code_of(page))
     shell = Shell(tmp_path, Path(sys.executable).parent)
+    chosen = "" if EFFORT > 1 else f"-k 'not ({' or '.join(LONG_CHECKS)})'"
 
     # Readers have no pytest-asyncio: the extra `conformance` does not install it.
-    output = shell.run("pytest -p no:asyncio -W error -rp test_page.py")
+    output = shell.run(f"pytest -p no:asyncio -W error -rp {chosen} test_page.py")
 
     passed = re.findall(r"^PASSED test_page.py::(\w+)", output, re.M)
     assert {*passed} == {*re.findall(TEST, code_of(page), re.M)}

@@ -16,6 +16,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
+from support.effort import EFFORT
 from support.shell import Shell
 
 from dengine_sm import CorruptionError, Entry, QueryError, SnapshotMetadata
@@ -181,7 +182,7 @@ def test_no_flipped_bit_gives_a_wrong_answer(index):
     index.stop()
     sound, rng, detected = path.read_bytes(), random.Random(0), 0
 
-    for at in rng.sample([at for at, byte in enumerate(sound) if byte], 300):
+    for at in rng.sample([at for at, byte in enumerate(sound) if byte], 99 * EFFORT):
         shutil.rmtree(index.directory)
         index.directory.mkdir()
         path.write_bytes(sound[:at] + bytes([sound[at] ^ 1 << rng.randrange(8)]) + sound[at + 1 :])
@@ -192,7 +193,7 @@ def test_no_flipped_bit_gives_a_wrong_answer(index):
             detected += 1
         index.stop()
 
-    assert detected > 100
+    assert detected > 33 * EFFORT
 
 
 @pytest.fixture(scope="module")
@@ -221,8 +222,11 @@ def test_the_program_of_the_page_runs(shell):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_the_installed_plugin_passes_the_standard_profile(shell):
-    shell.run("dengine-sm conformance search --profile standard --json result.json")
+def test_the_installed_plugin_passes_the_kit(shell):
+    # APPLY-5 takes as long as all other checks together, and a test above sends bad commands.
+    options = "--profile standard" if EFFORT > 1 else "--profile quick -- -k 'not apply_5'"
+
+    shell.run(f"dengine-sm conformance search --json result.json {options}")
 
     clauses = json.loads((shell.directory / "result.json").read_text())["clauses"]
     passed = {one["clause"] for one in clauses if one["outcome"] == "passed"}

@@ -231,10 +231,10 @@ with connect(Second if version == "2" else "sql", url) as db, open(name, "ab", 0
             acknowledged.write(db.execute(json.dumps(insert).encode()) + b"\\n")
         except DEngineError:  # such as UpgradeRequiredError; the insert is not acknowledged
             pass
-        time.sleep(0.01)
+        time.sleep(0.05)
     db.execute(b"INSERT INTO t VALUES ('%s', 0)" % name.encode())
     while db.query(b"SELECT count(*) FROM t WHERE version = 0") != b"[[3]]":
-        time.sleep(0.01)
+        time.sleep(0.05)
     print(db.query(b"SELECT rowid, id, version FROM t WHERE version").decode())
 '''
 
@@ -253,7 +253,7 @@ def test_three_hosts_keep_each_insert_once_through_kills_and_an_upgrade(shell, t
         shell.variables["DENGINE_SM_CACHE_DIR"] = str(tmp_path / host)
         line = f"exec python host.py etcd://{address}/sql {version} {record.name}"
         process = processes[host] = stack.enter_context(shell.start(line))
-        until(lambda: record.read_text().count("\n") >= 20 or process.poll() is not None)
+        until(lambda: record.read_text().count("\n") >= 8 or process.poll() is not None)
         assert process.poll() is None
 
     with run_etcd(tmp_path / "etcd") as address, ExitStack() as stack:

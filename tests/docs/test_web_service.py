@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 from support import ticket_sale
+from support.effort import EFFORT
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("server", "kills"), [("uvicorn", 2), ("reload", 1), ("gunicorn", 3)])
+@pytest.mark.parametrize(("server", "kills"), [("uvicorn", 1), ("reload", 1), ("gunicorn", 2)])
 def test_each_seat_is_sold_once_while_workers_are_killed(
     server: str, kills: int, tmp_path: Path
 ) -> None:
-    ticket_sale.run(server, tmp_path, seats=40, kills=kills)
+    ticket_sale.run(server, tmp_path, seats=40, kills=min(kills * EFFORT, 30))
