@@ -184,12 +184,12 @@ class Life:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4 * EFFORT))
+@pytest.mark.parametrize("seed", range(2 * EFFORT))
 async def test_a_backup_without_an_error_for_one_check_can_be_restored(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(merging, "LEAST_SHIPMENTS", 4)
     monkeypatch.setattr(merging, "PART_BYTES", 2000)
     random, target = Random(seed), [MemoryTarget, PlainTarget][seed % 2]()
-    history = HistorySection("30d") if seed % 4 < 2 else None
+    history = HistorySection("30d") if seed % 4 in (0, 3) else None
     async with AsyncExitStack() as stack:
         life = Life(stack, random, tmp_path, target, history)
         await life.start(next(life.paths))

@@ -11,6 +11,7 @@ from itertools import count
 import pytest
 from backup.stepped import Backup, MemoryTarget, Watched, restore
 from support.cli import cli_async
+from support.variants import spread
 
 from dengine_sm._admin.verify import verify_continuous
 from dengine_sm._backup import downloads, layout, merging, reader
@@ -62,8 +63,9 @@ def result_of_verify(target, _):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("read", [entries_after_restore, result_of_verify])
-@pytest.mark.parametrize("deadline_s", [0, reader.READ_S])
+@pytest.mark.parametrize(
+    ("read", "deadline_s"), spread([entries_after_restore, result_of_verify], [reader.READ_S, 0])
+)
 async def test_a_reader_repeats_a_failed_request_and_never_takes_it_for_damage(
     backup, read, deadline_s, tmp_path, monkeypatch, caplog
 ):

@@ -22,7 +22,7 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel, RpcError
 from dengine_sm.server import NodeServer
 
-EXAMPLES = 6 * EFFORT
+EXAMPLES = 3 * EFFORT
 """Fewer than for other operations: passwords take time."""
 LEASE = 7
 

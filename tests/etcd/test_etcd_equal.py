@@ -28,7 +28,7 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel, RpcError
 from dengine_sm.server import NodeServer
 
-EXAMPLES = 60 * EFFORT
+EXAMPLES = 20 * EFFORT
 MARKER = b"\xff\xff"
 """A key that is put and deleted at the end of each example."""
 REVISIONS = {

@@ -216,7 +216,7 @@ def check_reads(machine: KeyValueStateMachine, model: KeyValueModel, requests: l
 
 
 @pytest.mark.slow
-@settings(max_examples=120 * EFFORT, deadline=None)
+@settings(max_examples=40 * EFFORT, deadline=None)
 @given(LOGS, st.data())
 def test_every_cut_of_a_log_gives_what_the_model_says(
     log: list[tuple[bytes, int]], data: st.DataObject

@@ -3,8 +3,9 @@
 import time
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 
 from dengine_sm.kv import Delete, Put, Transaction, decode_command, encode_command
 from dengine_sm.kv._commands import changes_a_key_twice, plain_puts
@@ -31,6 +32,7 @@ KEY_SIZES = st.sampled_from([0, 3, 23, 24, 255])
 VALUE_SIZES = st.sampled_from([0, 3, 23, 24, 255, 256, 65_535, 65_536])
 
 
+@settings(max_examples=40 * EFFORT)
 @given(st.lists(st.tuples(KEY_SIZES, VALUE_SIZES, st.integers(-1, 8), st.integers(0, 255))))
 def test_plain_puts_reads_what_decode_command_reads(puts):
     commands = [b"", encode_command(Delete(b"k")), encode_command(Put(b"k", b"v", 5))]
@@ -49,6 +51,7 @@ def test_plain_puts_reads_what_decode_command_reads(puts):
 KEYS = st.sampled_from([b"", b"\0", b"a", b"a\0", b"b", b"b\0", b"c", b"d"])
 
 
+@settings(max_examples=40 * EFFORT)
 @given(KEYS, st.lists(st.builds(Delete, KEYS, KEYS)), st.booleans())
 def test_a_key_is_not_put_beside_its_deletion(key, deletes, are_nested):
     expected = any(one.key <= key < one.end if one.end else key == one.key for one in deletes)

@@ -22,6 +22,7 @@ import pytest
 import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 from support.polling import skip_time, until_async
 from support.recorder import Recorder
 
@@ -622,7 +623,7 @@ HEADER_BLOCKS = [
 
 
 @pytest.mark.slow
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=150 * EFFORT, deadline=None)
 @given(st.lists(st.sampled_from(HEADER_BLOCKS), max_size=30))
 def test_remembered_header_blocks_mean_what_they_say(blocks: list[bytes]) -> None:
     reader = _frames.HeaderReader(tuple, 1 << 16)

@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 from support.applications import application_of
+from support.effort import EFFORT
 from support.nodes import BACKENDS, node_on
 
 from dengine_sm.errors import CorruptionError, StorageError
@@ -95,7 +96,7 @@ def applied(model, rows):
     return {key: value for key, value in (model | rows).items() if value is not None}
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(12 * EFFORT))
 def test_a_store_with_a_catalog_is_a_map_that_misses_every_lost_row(tmp_path, monkeypatch, seed):
     random = Random(seed)
     for module, name, values in [

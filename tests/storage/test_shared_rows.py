@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 from support.applications import Inventory, application_of, config_of, node_of
+from support.effort import EFFORT
 from support.nodes import BACKENDS
 
 from dengine_sm.application._hosted.connect.shared_rows import open_shared_rows
@@ -119,7 +120,7 @@ def test_a_state_without_a_catalog_is_refused(tmp_path, backend):
     assert open_files(tmp_path) == []
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(EFFORT))
 def test_views_of_any_age_show_their_rows_and_miss_a_lost_one(tmp_path, backend, monkeypatch, seed):
     monkeypatch.setattr(_pages, "_PAGE_KEYS", 4)
     monkeypatch.setattr(_journal, "_JOURNAL_ROWS", 20)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import shutil
 import signal
+import subprocess
 import threading
 from pathlib import Path
 
@@ -41,7 +42,11 @@ async def main(data, backend):
         await put(node, [9999], b"last value")
         os.kill(os.getpid(), 9)
 
-asyncio.run(main(Path(sys.argv[1]), sys.argv[2]))
+for line in sys.stdin:
+    backend, data = line.rstrip("\\n").split(" ", 1)
+    if not (child := os.fork()):
+        asyncio.run(main(Path(data), backend))
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
@@ -56,12 +61,19 @@ def backend():
     return "sqlite"
 
 
+@pytest.fixture(scope="module")
+def victims():
+    """A process that forks one for each test; a copy of killed data would count as changed."""
+    with python("-c", VICTIM, stdin=subprocess.PIPE) as process:
+        yield process
+
+
 @pytest.fixture
-def data(tmp_path, backend):
+def data(tmp_path, backend, victims):
     if backend not in BACKENDS:
         pytest.skip(f"{backend} is not installed")
-    with python("-c", VICTIM, tmp_path / "data", backend) as victim:
-        assert victim.wait() == -signal.SIGKILL
+    print(backend, tmp_path / "data", file=victims.stdin, flush=True)
+    assert int(victims.stdout.readline()) == -signal.SIGKILL
     return tmp_path / "data"
 
 
