@@ -61,6 +61,15 @@ def pytest_collection_finish() -> None:
     """Keep the modules and the tests out of garbage collections; each full one took 0.2 s."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(10_000)  # at the default, collections take a tenth of the start of a node
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _short_collections() -> Iterator[None]:
+    """Keep out what a module leaves, such as its classes, or a collection soon takes a second."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)
