@@ -170,7 +170,8 @@ class HistorySection:
     def __setstate__(self, state: dict[str, object]) -> None:
         """Construct the section from the limits that were given."""
         marks = defaults.DefaultFloat, defaults.DefaultInt
-        _init_history(self, **{k: v for k, v in state.items() if not isinstance(v, marks)})
+        given = {name: one for name, one in state.items() if not isinstance(one, marks)}
+        _init_history(self, **({"max_age_s": 0} if given == {"max_bytes": 0} else given))
 
 
 @functools.wraps(_init_limits := HistorySection.__init__)
@@ -178,7 +179,9 @@ def _init_history(self: HistorySection, /, *args: Any, **kwargs: Any) -> None:
     _init_limits(self, *args, **kwargs)
     given = [*map(is_given, (*args, *kwargs.values()))]
     if given == [True] and not self.max_age_s:
-        object.__setattr__(self, "max_age_s", defaults.ONE_LIMIT)
+        # A lone `max_bytes=0` may be the default of another section, and must delete no history.
+        is_doubtful = kwargs.get("max_bytes") == 0
+        object.__setattr__(self, "max_age_s", 0.0 if is_doubtful else defaults.ONE_LIMIT)
 
 
 HistorySection.__init__ = _init_history  # type: ignore[method-assign, assignment]  # attrs does not tell what was passed
@@ -379,6 +382,8 @@ def load_config(
     try:
         _refuse_hidden(document)
         config = structure(NodeConfig, document, where="")
+        if [*document.get("history", ())] == ["max_bytes"] and not config.history.max_bytes:
+            config = attrs.evolve(config, history=HistorySection(max_age_s=0))  # this 0 was given
         _check_scheme(document.get("server", {}).get("listen", ""), config.server)
         if cancels_log and not only:
             _check_cancelled_log(cancels_log, config.node.data_dir)

@@ -267,8 +267,8 @@ def _configured(config: NodeConfig) -> Directory:
     directory = Directory(attrs.evolve(config, node=node), True, history=history_in(config))
     has_zeros = directory.history is None and is_given(config.history.max_age_s)
     if has_zeros and directory.stored_history() != config.history:
-        text = "[history] with two limits of 0 keeps the stored retention; to end it, give one"
-        warn_once(logger.name, text)
+        text = "[history] with two limits of 0 keeps the stored retention; to end it, give one: %s"
+        warn_once(logger.name, text, "max_age_s = 0")
     return directory
 
 

@@ -12,7 +12,7 @@ import attrs
 import pytest
 from support.cli import cli
 
-from dengine_sm import ClientError, NodeBuilder, NodeConfig, Rejected
+from dengine_sm import ClientError, NodeBuilder, NodeConfig, Rejected, load_config
 from dengine_sm._base.defaults import is_given
 from dengine_sm._connect.target import history_in
 from dengine_sm.config import HistorySection, NodeSection, StateMachineSection
@@ -92,7 +92,7 @@ def test_a_copy_tells_a_default_from_an_equal_value(how):
         ({"max_age_s": HistorySection().max_age_s}, False),
         ({"max_age_s": 0.0, "max_bytes": 0}, False),
         ({"max_age_s": 0.0}, True),
-        ({"max_bytes": 0}, True),
+        ({"max_bytes": HistorySection().max_bytes}, False),
         ({"max_bytes": "0MB"}, True),
         ({"max_bytes": 5}, True),
         ({"max_age_s": "1d", "max_bytes": 0}, True),
@@ -104,6 +104,13 @@ def test_a_copy_knows_whether_a_retention_was_given(how, limits, expected):
     copied = COPIES[how](section)
 
     assert (section, expected) == (copied, is_retention(copied))
+
+
+@pytest.mark.parametrize("line", ["max_bytes = 0", 'max_bytes = "0MB"', "max_age_s = 0"])
+def test_one_limit_of_0_in_a_file_ends_a_retention(tmp_path, line):
+    (file := tmp_path / "node.toml").write_text(f"[history]\n{line}")
+
+    assert is_retention(load_config(file).history)
 
 
 def test_config_show_leaves_out_the_defaults_that_a_url_replaces(tmp_path):
