@@ -294,7 +294,8 @@ class SharedLog:
 
     async def reach_beginning(self) -> bool:
         """Lower `first_index` to 1 for the next `follow`; tell whether that is possible."""
-        return await self._follower.reach_beginning()
+        # Other nodes may have the code from before an edit, and would not survive the comparison.
+        return await self._membership.is_alone() and await self._follower.reach_beginning()
 
     def hurry(self) -> None:
         """Tell the store that this node waits for an entry of another."""

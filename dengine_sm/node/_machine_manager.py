@@ -19,7 +19,7 @@ from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import Capabilities, Renewals, engine_of
-from dengine_sm._loader.source import MachineSource as MachineSource  # plugins import it from here
+from dengine_sm._loader.source import MachineSource as MachineSource  # 0.4.0's plugins import it
 from dengine_sm._loader.source import format_of
 from dengine_sm.contract import ApplyResult, LogId, StateMachine, Survives
 from dengine_sm.entries import EntryBlock
@@ -100,8 +100,6 @@ class MachineManager:
         """Also belongs to that machine; only a custom one has versions."""
         self.overwritten: StateMachine | None = None
         """A machine that shares its state with others, and whose state one of them has changed."""
-        self.replayed_from: int | None = None
-        """The index of the snapshot, or 0, with which the last rebuild began."""
         self.applying = asyncio.Lock()
         """Held while the machine is applied to, or pins its state for a snapshot."""
         self.snapshotting = asyncio.Lock()
@@ -309,7 +307,7 @@ class MachineManager:
             await in_thread(machine.stop)
             await refuse_gap(machine, applied, self._log, self._snapshots, self.versions)
         self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)
-        self.sessions, self.replayed_from = sessions, applied.index
+        self.sessions = sessions
         if (versions := self.versions) is None or self._log.is_shared:
             return
         # No snapshot names the version, or 0.4.0 may have raised it since without an entry.

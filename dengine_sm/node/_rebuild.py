@@ -32,7 +32,7 @@ def versions_of(
     source: MachineSource, data_dir: DataDirectory, log: object = None
 ) -> Versions | None:
     """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
-    if not traits_of(machine := source.sample()).is_custom:
+    if not traits_of(machine := source.sample()).is_versioned_by_node:
         return None
     # No format is a version too, if this backend has recorded it.
     is_recorded = data_dir.format or stored_by(data_dir.path) == source.name
@@ -55,6 +55,8 @@ async def begin_state(
     custom machine to load a snapshot of its own version counts as `SnapshotError`.
     """
     sessions = b""
+    if versions is not None:
+        versions.passed_over, versions.load_error = 0, None
     for snapshot in (*await in_thread(snapshots.list), None):
         path = await in_thread(directory.new_state, source.discard)
         await in_thread(source.claim, path)
@@ -103,7 +105,9 @@ async def _install(
             raise
         if format in versions.alike:
             # The code may have been edited under the same version, and have expected no snapshot.
-            if log is not None and await _is_whole(log) and not is_reported:
+            versions.passed_over = max(versions.passed_over, snapshot.metadata.last_included.index)
+            if log is not None and (log.is_shared or not is_reported) and await _is_whole(log):
+                versions.load_error = versions.load_error or exc
                 text = f"{snapshot.directory}: loading it raised {exc!r}{raised_at(exc)}"
                 raise SnapshotError(text, path=snapshot.directory) from exc
         elif is_reported:

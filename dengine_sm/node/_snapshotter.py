@@ -292,7 +292,12 @@ class Snapshotter:
     async def at_mark(self) -> None:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
-        if self._writing.locked() or self._obstacle():
+        # A replay in place of a snapshot must not contradict the checksums of the earlier code.
+        versions = self._manager.versions
+        is_replayed = (
+            versions is not None and 0 < self._manager.applied.index <= versions.passed_over
+        )
+        if self._writing.locked() or self._obstacle() or is_replayed:
             await self.skip_mark()
             settle(waiting, None)
             return

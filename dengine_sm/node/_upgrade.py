@@ -45,7 +45,7 @@ class Upgrade:
     _snapshotter: Snapshotter
     is_pending: bool = True
     """Whether the node may still append a version entry."""
-    _superseded_at: int = -1
+    _superseded_at: set[int] = attrs.Factory(set)
     """Where a snapshot was tried in place of the replay; one that fails is not tried again."""
 
     @property
@@ -78,8 +78,10 @@ class Upgrade:
                 await self._proposer.propose(b"")
             await self._applier.wait_applied(0)
         versions.is_serving, self.is_pending = True, False
-        if before == versions.own and not self._lacks_snapshot(newest):
-            if newest is not None and self._has_passed_over(newest):
+        # The other nodes of a cluster cannot replay the log while this one is live.
+        is_needed_by_others = self._shared is not None and versions.load_error is not None
+        if before == versions.own and not (is_needed_by_others or self._lacks_snapshot(newest)):
+            if 0 < versions.passed_over == self._applier.applied.index:
                 await self._proposer.propose(b"")  # or a backup would be that snapshot again
             return False
         if not has_entry:  # an index has one snapshot, and this one may have an old one
@@ -91,11 +93,6 @@ class Upgrade:
         """Leave the log at the version that it has."""
         self._versions.report_replay()
         self.is_pending = False
-
-    def _has_passed_over(self, newest: SnapshotMetadata) -> bool:
-        """Tell whether the state ends at a snapshot that this code could not load."""
-        start, applied = self._manager.replayed_from, self._applier.applied
-        return start is not None and start < applied.index and applied == newest.last_included
 
     def _lacks_snapshot(self, newest: SnapshotMetadata | None) -> bool:
         """Tell whether an earlier start may have ended between the entry and its snapshot."""
@@ -122,7 +119,7 @@ class Upgrade:
         if versions.stops_at(change):
             await self._hand_over(log, change, index)
             return
-        if self._superseded_at == index:
+        if index in self._superseded_at:
             return
         logger.info("looking for a node that has the last state of %r", versions.current)
         with suppress(TimeoutError):
@@ -132,7 +129,7 @@ class Upgrade:
         # One after the entry counts even without a replay: the other nodes have continued from it.
         needed = index if versions.replayed else index + 1
         if newest and newest.last_included.index >= needed and versions.reads(newest.format):
-            self._superseded_at = index
+            self._superseded_at.add(index)
             raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
 
     async def _hand_over(self, log: SupportsVersions, change: Change, index: int) -> None:

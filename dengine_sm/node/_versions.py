@@ -39,6 +39,10 @@ class Versions:
         self._recorded, self._stored_name = recorded and as_declared(recorded), named
         self.is_serving = False
         """Whether the node has brought the log to its own version, and takes commands."""
+        self.passed_over = 0
+        """The index of the newest snapshot of this version that did not load; 0 without one."""
+        self.load_error: Exception | None = None
+        """Why not, if the log before it may be replayed only as far as it has this version."""
         self.begin(None)
 
     def begin(self, format: str | None) -> None:
@@ -132,10 +136,21 @@ class Versions:
         if part.format != self.own:
             self.require_supported()
             if any(part.payloads):
+                self._require_loaded(part.format)
                 self.require_listed(part.format)
                 first, _ = self.replayed.get(part.format, (part.first_index, 0))
                 self.replayed[part.format] = first, part.last_id.index
         return part
+
+    def _require_loaded(self, format: str) -> None:
+        if self.load_error is not None:
+            raise StorageFormatError(
+                f"{self.own!r} cannot load its own snapshot: {self.load_error!r}. Replaying the "
+                f"commands of {format!r} in its place could change what was acknowledged. Fix that "
+                "and start again; nothing was changed",
+                expected=self.own,
+                observed=format,
+            ) from self.load_error
 
     def require_listed(self, format: str) -> None:
         """Raise `StorageFormatError` if this machine must list a version, and does not."""
