@@ -39,7 +39,7 @@ class DEngineError(Exception):
     def __reduce__(self) -> str | tuple[Any, ...]:
         """Let `pickle` and `copy` skip our constructors, which need more than `args`."""
         cls = type(self)
-        if not getattr(cls.__init__, "__module__", "").startswith("dengine_sm"):
+        if not getattr(cls.__init__, "__module__", "").startswith("dengine_sm."):
             return super().__reduce__()  # a user's constructor may fill more than `vars`
         return partial(cls.__new__, cls), self.args, vars(self)
 

@@ -22,11 +22,11 @@ from dengine_sm.log._retry import InDoubtError, RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 
 if TYPE_CHECKING:
+    from dengine_sm._loader.source import MachineSource
     from dengine_sm.contract import LogId, StateMachine
     from dengine_sm.entries import EntryBlock
     from dengine_sm.kv import Engine
     from dengine_sm.log.store import LogStore
-    from dengine_sm.node._machine_manager import MachineSource
     from dengine_sm.snapshots import PublishedSnapshot
 
 __all__ = [

@@ -24,7 +24,6 @@ class MachineKind(Enum):
     APPLICATION = "application"
     """A `Machine`, which logs effects."""
     CUSTOM = "custom"
-    """The node keeps its versions and sessions, and tries its snapshots (NODE-9, NODE-11)."""
 
 
 def kind_of(format: str) -> MachineKind:

@@ -92,13 +92,15 @@ class MachineSource:
 def format_of(machine: StateMachine) -> str:
     """Return the format under which a machine's data is stored; see `format_names.py`."""
     name: str = getattr(machine, "snapshot_format", "")
-    return as_custom(name) if is_built_in(name) and traits_of(machine).is_custom else name
+    return (
+        as_custom(name) if is_built_in(name) and traits_of(machine).is_versioned_by_node else name
+    )
 
 
 def formats_of(machine: StateMachine) -> list[str]:
     """Return the stored formats that a machine reads; it writes the first."""
     names = [getattr(machine, "snapshot_format", ""), *getattr(machine, "readable_formats", ())]
-    if any(map(is_built_in, names)) and traits_of(machine).is_custom:
+    if any(map(is_built_in, names)) and traits_of(machine).is_versioned_by_node:
         return [*dict.fromkeys([*map(as_custom, names), *names])]  # 0.5.0 stored no prefix
     return names
 

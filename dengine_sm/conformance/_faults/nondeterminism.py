@@ -33,7 +33,8 @@ from dengine_sm.storage._store import StoredEngine
 if TYPE_CHECKING:  # `record` works without the packages that the kit needs
     from dengine_sm.conformance._harness.subject import Subject
 
-_KIT = str(Path(__file__).parents[1])
+_PACKAGE = Path(__file__).parents[2]
+_KIT = str(_PACKAGE / "conformance"), str(_PACKAGE / "application/_hosted/conformance")
 _ENGINE = StoredEngine.write.__code__.co_filename
 """Calls that come through this file are a storage engine's, which may look at anything."""
 _MACHINERY = (

@@ -79,7 +79,7 @@ def _module(frame: FrameType) -> str:
 
 
 def _is_kit(frame: FrameType) -> bool:
-    return _module(frame).startswith("dengine_sm.conformance.")
+    return _module(frame).startswith("dengine_sm.") and ".conformance." in _module(frame)
 
 
 def _is_plugin(frame: FrameType) -> bool:
