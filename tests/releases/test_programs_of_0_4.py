@@ -158,14 +158,21 @@ def warnings_about(field, caplog):
 EDITED = "replace(%s, name='NEW', age=31, visited=[])"
 
 
+def with_field(line):
+    return "    queue:", f"    {line}\n    queue:"
+
+
 @pytest.mark.parametrize(
     ("code", "edits"),
     [
         (f"self.users[3] = {EDITED % 'self.users.pop(1)'}", []),
         (f"self.users[3] = {EDITED % 'self.users.pop(1)'}", [STRICT]),
         (f"self.users[2] = {EDITED % 'self.users.pop(1)'}", []),
-        (f"self.owner = {EDITED % 'self.queue.pop()'}", []),
-        (f"self.named['a'] = {EDITED % 'self.users[1]'}; self.users.clear()", []),
+        (f"self.owner = {EDITED % 'self.queue.pop()'}", [with_field("owner: User | None")]),
+        (
+            f"self.named['a'] = {EDITED % 'self.users[1]'}; self.users.clear()",
+            [with_field("named: dict[str, User]")],
+        ),
         (f"later(self, 'pass', {EDITED % 'self.users.pop(1)'})", []),
         ("del self.users[1]; self.users[3] = user", []),
     ],
