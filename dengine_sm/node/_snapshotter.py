@@ -46,6 +46,8 @@ _IDLE_RETENTION_S = 10.0
 """Reading the retention opens files, so a node without writes does it only this often."""
 _PER_AGE = 4
 """Snapshots within the retained time, if little is written; older history goes only with one."""
+_SMALL_BYTES = 1 << 20
+"""Each start reads the newest file of the log whole."""
 _KEPT_AT_STOP = 16
 """The snapshot of a stop deletes history only beyond this count, or beyond `min_log_bytes`."""
 
@@ -336,7 +338,7 @@ class Snapshotter:
                         await self._shared.publish_snapshot(newest.metadata, newest.directory)
                         await self._log.purge(newest.metadata.last_included.index)
                     return newest
-            if self._files is not None:
+            if self._files is not None and not self._keeps_whole_log():
                 with suppress(StorageError):  # then the entries before it are purged later
                     await self._files.begin_file()
             directory = await in_thread(self._store.new_directory, "taken")
@@ -377,6 +379,12 @@ class Snapshotter:
                 await self._manager.save_sessions()  # nor a session table
             await self._purge()
             return self.newest
+
+    def _keeps_whole_log(self) -> bool:
+        """Tell whether a stop leaves a small log in one file, so that edited code can replay it."""
+        is_plain_stop = self._is_stopping and self.retention() == HistorySection()
+        is_small = self._log.bytes_since(0) < min(_SMALL_BYTES, self._min_log_bytes)
+        return is_plain_stop and is_small and self._log.first_index == 1
 
     async def _length_of(self, machine: StateMachine) -> int | None:
         """Return the `len()` of a custom machine, for the trial of its snapshot."""

@@ -230,5 +230,5 @@ async def test_restarts_neither_purge_at_once_nor_pile_up_snapshots(tmp_path):
             first_indexes.append(node.status().first_index)
             await node.propose(b"1")
 
-    assert first_indexes[:16] == [1] * 16
+    assert first_indexes == [1] * 20
     assert len([*(tmp_path / "snapshots").iterdir()]) == 16
