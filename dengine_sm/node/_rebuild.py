@@ -21,9 +21,10 @@ from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._session_table import SessionTable
-from dengine_sm.node._start_checks import check_kind
+from dengine_sm.node._start_checks import check_kind, refuse_namesake
 from dengine_sm.node._versions import Versions
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, sessions_in
+from dengine_sm.storage._rows import SNAPSHOT_FILE
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -64,6 +65,8 @@ async def begin_state(
         readable = formats_of(machine)
         check_kind(readable, source, directory.path, directory.format)
         check_kind(readable, source, directory.path, snapshot.metadata.format if snapshot else "")
+        if snapshot is not None and (snapshot.directory / SNAPSHOT_FILE).exists():
+            refuse_namesake(readable, source, directory.path, snapshot.metadata.format)
         try:
             await in_thread(machine.start)
             if source.is_one_instance:
@@ -177,6 +180,11 @@ async def refuse_gap(
         advice = (
             f"A snapshot has format {max(unlisted)!r}: list it in readable_formats and "
             f"load it, or start that version. Otherwise {advice}"
+        )
+    if versions is not None and versions.passed_over:
+        advice = (
+            f"This code cannot load the snapshot at index {versions.passed_over}, as the warning "
+            "before says: start the code that wrote it, or read its layout. Otherwise " + advice
         )
     raise DataLossError(
         f"{snapshots.directory.parent}: the log begins at index {log.first_index}, and no sound "

@@ -5,7 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from dengine_sm._base.deprecation import adapter
-from dengine_sm._base.format_names import as_declared, check_readable, rename_advice
+from dengine_sm._base.format_names import (
+    as_declared,
+    check_readable,
+    newest_built_in,
+    rename_advice,
+)
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.source import MachineSource
@@ -59,7 +64,9 @@ def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = 
     for path, name in stored.items():
         check_readable(path, name, readable)
     if checks_kind and (source.survives is Survives.NOTHING or stored_by(data_dir) != source.name):
-        check_kind(readable, source, data_dir, stored.get(data_dir / "STATE", ""))
+        check_kind(readable, source, data_dir, format := stored.get(data_dir / "STATE", ""))
+        if stored_by(data_dir) not in ("", source.name):
+            refuse_namesake(readable, source, data_dir, format)
 
 
 def check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
@@ -72,6 +79,15 @@ def check_kind(readable: list[str], source: MachineSource, path: Path, format: s
             "backend or --machine that it was written with"
         )
         raise ConfigError(text + rename_advice(format, readable[0]))
+
+
+def refuse_namesake(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
+    """Refuse the data of a built-in machine to a custom one that has only taken its name."""
+    if format == newest_built_in(format) and as_declared(readable[0]) != readable[0]:
+        raise ConfigError(
+            f"{path}: holds the data of the built-in format {format!r}, and {source.name!r} is a "
+            "custom state machine; expected the backend or --machine that it was written with"
+        )
 
 
 def refuse_ahead(what: str, last: LogId, log: CommitLog, directory: DataDirectory) -> None:

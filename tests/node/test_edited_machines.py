@@ -7,7 +7,7 @@ from conformance.stores import Unsynced
 from support.wallets import Wallet, node_of, total, wallet
 
 from dengine_sm.config import HistorySection
-from dengine_sm.errors import StorageFormatError
+from dengine_sm.errors import DataLossError, SnapshotError, StorageFormatError
 from dengine_sm.log.shared import SharedLog
 
 
@@ -104,3 +104,13 @@ async def test_a_stopped_cluster_starts_with_edited_code_and_empty_directories(s
         await b.take_snapshot()
 
         assert [(one.status().divergence, await total(one)) for one in (a, b)] == [("", 6)] * 2
+
+
+async def test_a_reported_failure_on_a_purged_log_names_the_snapshot(tmp_path):
+    async with node_of(edition("first"), tmp_path) as node:
+        for _ in range(3):
+            await node.propose(b"5")
+            await node.take_snapshot()
+
+    with pytest.raises(DataLossError, match="cannot load the snapshot at index 3"):
+        await node_of(edition("second", error=SnapshotError), tmp_path).start()

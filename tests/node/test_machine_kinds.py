@@ -14,6 +14,7 @@ from dengine_sm._base.log_once import warn_once
 from dengine_sm._loader.traits import Traits, traits_of
 from dengine_sm.config import BackupSection
 from dengine_sm.errors import UpgradeRequiredError
+from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.shared import SharedLog
 
 names = pytest.mark.parametrize("name", ["store", "kv", "machine Shop"])
@@ -113,6 +114,18 @@ async def test_the_store_does_not_open_the_data_of_a_machine_with_its_name(node)
 
     with pytest.raises(ConfigError, match="holds the data of 'custom machine: kv'"):
         await node("file").start()
+
+
+async def test_it_does_not_open_the_data_of_the_store(node, request):
+    async with node("file") as store:
+        await store.propose(encode_command(Put(b"key", b"value")))
+        if "shared" in request.node.name:  # only a snapshot shows whose log it is
+            await store.take_snapshot()
+
+    with pytest.raises(ConfigError, match="holds the data of the built-in format 'kv/3'"):
+        await node(tally("kv", 3)).start()
+    async with node("file") as store:
+        assert await store.read(b"key") == b"value"
 
 
 def what_the_tools_say(root, format):
