@@ -15,6 +15,7 @@ from releases.processes import Release
 from support.applications import IMPORTS
 from support.polling import until, until_async
 from support.site import site, source
+from support.variants import usually
 
 from dengine_sm import ClientError, CommandFailed, connect
 from dengine_sm._connect.command_socket import CommandClient
@@ -81,8 +82,8 @@ def test_only_the_first_query_uses_grpc(host, tmp_path, over_grpc):
 
 @pytest.fixture
 def on_the_loop(monkeypatch):
-    ran, run_query = [], call_server.run_query
-    monkeypatch.setattr(call_server, "run_query", lambda *a: ran.append(1) or run_query(*a))
+    ran, ask = [], call_server.CallServer._ask
+    monkeypatch.setattr(call_server.CallServer, "_ask", lambda *a: ran.append(1) or ask(*a))
     monkeypatch.setattr(query_thread, "_IDLE_S", 60)
     return ran
 
@@ -230,7 +231,7 @@ def test_a_query_outlasts_the_death_of_its_host(tmp_path, shared, over_grpc):
         assert (answer.result(), sent) == ("7", 1)
 
 
-@pytest.mark.parametrize("commit", ["601bf51", "117e0d6"])
+@pytest.mark.parametrize("commit", usually(["601bf51", "117e0d6"], "117e0d6"))
 def test_the_host_of_a_release_takes_no_query_for_a_command(tmp_path, shared, commit):
     Release.from_history(tmp_path / "release", commit)
     with (

@@ -26,6 +26,7 @@ from cluster.linearizability import Operation, first_contradiction
 from support.effort import EFFORT
 from support.etcd import run_etcd
 from support.polling import until
+from support.variants import usually
 
 from dengine_sm import ClientError, Machine, NodeConfig, command, connect, query
 from dengine_sm.client import BlockingClient
@@ -119,7 +120,9 @@ def operations_in(file):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["file", "sqlite", "lmdb", "rocksdb"])
+@pytest.mark.parametrize(
+    "backend", usually(["file", "sqlite", "lmdb", "rocksdb"], "file", "sqlite")
+)
 def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
     log = LogSection(options={"segment_bytes": 8192})
     check_history(tmp_path, [tmp_path / "data"] * 4, log, backend)

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support.cli import cli
 from support.site import site, version_2
+from support.variants import usually
 
 from dengine_sm import ClientError, CommandFailed, ConfigError, NodeConfig, connect, connect_async
 from dengine_sm.application import SchemaError
@@ -41,7 +42,7 @@ def data(tmp_path):
     return tmp_path / "data"
 
 
-@pytest.mark.parametrize("backend", ["file", "sqlite"])
+@pytest.mark.parametrize("backend", usually(["file", "sqlite"], "file"))
 def test_sees_each_command_across_segments_snapshots_and_purges(tmp_path, backend):
     with service_in(tmp_path, backend) as service, connect(SITE, tmp_path, readonly=True) as reader:
         behind = connect(SITE, tmp_path, readonly=True)

@@ -17,6 +17,7 @@ from support.cli import cli
 from support.nodes import BACKENDS
 from support.polling import until
 from support.site import site, version_2
+from support.variants import spread, usually
 
 from dengine_sm import ConfigError, connect
 from dengine_sm.application._hosted.connect import readonly_rows, replica
@@ -58,10 +59,11 @@ if not (child := ctypes.PyDLL(None).fork() if server == "uwsgi" else os.fork()):
 os.waitpid(child, 0)
 print(reader.query(Site.show, {COUNT!r}))
 """
+ENGINES = "sqlite", "lmdb"
 on_sqlite = pytest.mark.parametrize("backend", ["sqlite"])
 
 
-@pytest.fixture(params=["sqlite", "lmdb"])
+@pytest.fixture(params=ENGINES)
 def backend(request):
     return request.param
 
@@ -124,6 +126,7 @@ def test_a_get_reads_few_rows_of_a_stopped_directory_and_changes_no_data(
     assert (replicas, contents()) == ([], before) and 0 < len(rows) < 30
 
 
+@pytest.mark.parametrize("backend", usually(ENGINES, "sqlite"))
 def test_follows_restarts_a_new_state_a_deploy_and_a_restore(data, tmp_path, replicas, backend):
     edited = site(
         more=version_2("User(old.name.upper())", "users: Table[int, User] = table(unique=['name'])")
@@ -164,6 +167,7 @@ def test_sees_every_acknowledged_write_after_a_kill(data, backend, replicas):
     assert len(replicas) == (backend == "lmdb")  # no node has checked its pages
 
 
+@pytest.mark.parametrize("backend", usually(ENGINES, "lmdb"))
 def test_threads_never_see_less_than_was_acknowledged(data, replicas):
     acknowledged = [1000]
 
@@ -185,7 +189,7 @@ def test_threads_never_see_less_than_was_acknowledged(data, replicas):
     assert replicas == []
 
 
-@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize(("backend", "is_killed"), spread(ENGINES, [True, False]))
 def test_files_that_were_changed_are_not_opened(data, backend, replicas, is_killed):
     if is_killed:
         kill_a_service(data, backend)
@@ -230,7 +234,9 @@ def test_refuses_the_data_of_another_class(data):
         connect(other, data, readonly=True).query(other.show, COUNT)
 
 
-@pytest.mark.parametrize("read", ["self.users[5].name", "[*self.users][5]"])
+@pytest.mark.parametrize(
+    ("backend", "read"), spread(ENGINES, ["self.users[5].name", "[*self.users][5]"])
+)
 def test_a_long_query_does_not_let_the_files_grow(data, replicas, monkeypatch, read):
     began, may_end, views = threading.Event(), threading.Event(), []
     create = readonly_rows._RevocableView
@@ -274,7 +280,7 @@ def test_a_dropped_connection_releases_the_files(data):
     until(lambda: not is_open())
 
 
-@pytest.mark.parametrize("server", ["gunicorn", "uwsgi"])
+@pytest.mark.parametrize(("backend", "server"), spread(ENGINES, ["uwsgi", "gunicorn"]))
 def test_a_child_of_a_reading_process_may_host(data, server):
     with python("-c", FORKS, data, server) as process:
         assert process.stdout.read().split() == ["1000", str(server != "uwsgi"), "1001", "1001"]

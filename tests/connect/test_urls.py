@@ -45,6 +45,8 @@ from dengine_sm import LogBackend, hookimpl
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import MissingLogError
 
+SCHEMES = "lite", "in-a-file"
+
 class Store(Unsynced):
     async def open(self, identity):
         if identity and not self.path.exists():
@@ -65,7 +67,7 @@ def options_of(url):
 @hookimpl
 def dengine_sm_commit_logs():
     create = lambda directory, options: SharedLog(directory, Store(options.path))
-    return [LogBackend("in-a-file", create, Options, schemes=("lite",), url_options=options_of)]
+    return [LogBackend("lite", create, Options, schemes=SCHEMES, url_options=options_of)]
 """
 
 
@@ -86,7 +88,7 @@ class Counter(Machine):
 def url(tmp_path, monkeypatch):
     (info := tmp_path / "site" / "lite_log-1.dist-info").mkdir(parents=True)
     (info / "METADATA").write_text("Name: lite-log\nVersion: 1\n")
-    (info / "entry_points.txt").write_text("[dengine_sm]\nin-a-file = lite_log\n")
+    (info / "entry_points.txt").write_text("[dengine_sm]\nlite = lite_log\n")
     (info.parent / "lite_log.py").write_text(PLUGIN)
     monkeypatch.syspath_prepend(info.parent)
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "a"))
@@ -317,6 +319,12 @@ def test_every_option_selects_another_cache(url, tmp_path):
     assert resolve(config).path == resolve(url).path
     assert with_url(with_url(config)) == with_url(config)
     assert "hunter2" not in repr(with_url(config))
+
+
+def test_a_scheme_need_not_be_the_name_of_its_plugin(url):
+    config = NodeConfig(log=LogSection(url=url.replace("lite", "in-a-file", 1)))
+
+    assert with_url(config).log.engine == "lite"
 
 
 def test_a_cache_root_that_is_a_link_is_refused(url, tmp_path):

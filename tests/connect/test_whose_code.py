@@ -13,6 +13,7 @@ from support.polling import until
 from support.ports import reserved_ports
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import Programs
+from support.variants import usually
 
 pytestmark = pytest.mark.slow
 
@@ -92,10 +93,16 @@ def programs(request, tmp_path):
         yield servers.enter_context(Programs(tmp_path, location))
 
 
+def usually_on(*kinds):
+    both = usually(["directory", "postgres"], *kinds)
+    return pytest.mark.parametrize("programs", both, indirect=True)
+
+
 everywhere = pytest.mark.parametrize(
-    "programs", ["directory", "postgres", "etcd", "nats"], indirect=True
+    "programs",
+    usually(["directory", "postgres", "etcd", "nats"], "directory", "postgres"),
+    indirect=True,
 )
-on_both = pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
 on_a_url = pytest.mark.parametrize("programs", ["postgres"], indirect=True)
 
 
@@ -157,7 +164,7 @@ def test_strict_refuses_only_undeployed_code(programs):
     assert (edited(QUOTES), equal(QUOTE), equal.log()) == (1, 49, "")
 
 
-@on_both
+@usually_on("postgres")
 def test_a_reader_leaves_jobs_and_deploys_to_the_service(programs):
     service = programs.start("service", PERIODIC)
     assert service(QUOTE) == 49
@@ -178,7 +185,7 @@ def test_a_reader_leaves_jobs_and_deploys_to_the_service(programs):
     assert programs.start("service", VERSION_2, "host=True")(QUOTE) == 50
 
 
-@on_both
+@usually_on("directory")
 def test_the_next_start_of_a_service_with_only_timers_deploys(programs):
     service = programs.start("service", PERIODIC)
     assert service(QUOTES) == 0
@@ -194,7 +201,7 @@ def test_the_next_start_of_a_service_with_only_timers_deploys(programs):
     until(lambda: (50, 50) in invoices(programs))
 
 
-@on_both
+@usually_on("directory")
 def test_a_rolling_upgrade_from_0_4_0(programs, tmp_path_factory):
     release = Release.from_history(tmp_path_factory.mktemp("release"), "117e0d6")
     first, second = (
@@ -217,7 +224,7 @@ def test_a_rolling_upgrade_from_0_4_0(programs, tmp_path_factory):
     assert notebook(QUOTES) == 5
 
 
-@on_both
+@usually_on("directory")
 def test_a_worker_that_only_runs_jobs_is_the_service(programs):
     def enqueue(source, delay_s):
         script = programs.start("enqueue", source)
@@ -238,7 +245,7 @@ def test_a_worker_that_only_runs_jobs_is_the_service(programs):
     assert "role" not in edited("db.status()['machine']")
 
 
-@on_both
+@usually_on("postgres")
 def test_a_report_beside_the_service_does_not_become_its_program(programs):
     service = programs.start("service", PERIODIC)
     assert service(QUOTES) == 0

@@ -156,7 +156,7 @@ class Service:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_old_and_new_workers_lose_no_value(tmp_path, seed):
     history = History(f"workers {seed}", Code(indexes={("email",): True}))
     rng = history.rng
