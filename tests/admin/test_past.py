@@ -91,8 +91,7 @@ def test_a_script_puts_lost_rows_back_from_the_past(tmp_path):
                 )
 
 
-@pytest.mark.parametrize("at", [1, 10**6, "1d ago", "2999-01-01"])
-def test_a_moment_outside_the_history_is_refused_with_its_range(tmp_path, at):
+def test_a_moment_outside_the_history_is_refused_with_its_range(tmp_path):
     data = tmp_path / "data"
     with connect(SITE, data) as live:
         for _ in range(3):
@@ -101,12 +100,12 @@ def test_a_moment_outside_the_history_is_refused_with_its_range(tmp_path, at):
         since = status(data)["history"]
     reach = f"reaches from position {since['position']} ({since['since']}) to position"
 
-    assert (
-        reach in cli("restore", data, "--until", at, "--data-dir", tmp_path / "new", code=3).output
-    )
-    assert not (tmp_path / "new").exists()
-    with pytest.raises(ConfigError, match="outside the retained history"):
-        connect(SITE, data, readonly=True, at=at).query(SITE.show, "0")
+    for at in (1, 10**6, "1d ago", "2999-01-01"):
+        refusal = cli("restore", data, "--until", at, "--data-dir", tmp_path / "new", code=3)
+        assert reach in refusal.output
+        assert not (tmp_path / "new").exists()
+        with pytest.raises(ConfigError, match="outside the retained history"):
+            connect(SITE, data, readonly=True, at=at).query(SITE.show, "0")
 
 
 @pytest.mark.parametrize(

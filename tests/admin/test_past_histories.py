@@ -17,6 +17,7 @@ from support.effort import EFFORT
 from support.etcd import run_etcd
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.site import site, version_2
+from support.variants import spread
 
 from dengine_sm import ConfigError, connect
 
@@ -60,10 +61,7 @@ def log(request, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize(
-    ("backend", "log"),
-    [(one, "embedded") for one in ENGINES]
-    + [("file", one) for one in ("postgres", "etcd", "nats")],
-    indirect=["log"],
+    ("backend", "log"), spread(ENGINES, ["postgres", "etcd", "nats", "embedded"]), indirect=["log"]
 )
 def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, log, seed):
     data, config = tmp_path / "data", tmp_path / "node.toml"
@@ -96,6 +94,7 @@ def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, l
     for position, expected in states.items():
         with connect(machine, config, readonly=True, at=position) as past:
             assert past.query(machine.show, SHOWN) == repr(sorted(expected.items()))
+    for position, expected in random.sample([*states.items()], min(2 * EFFORT, len(states))):
         cli("export", file := tmp_path / "copy.sqlite", "--from", config, "--at", position)
         with closing(sqlite3.connect(file)) as copy:
             assert dict(copy.execute("SELECT key, age FROM users") if position else ()) == expected

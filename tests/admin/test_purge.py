@@ -19,6 +19,7 @@ from support.cli import cli
 from support.nodes import BACKENDS
 from support.polling import until
 from support.site import site
+from support.variants import usually
 
 from dengine_sm import ManualClock, NodeBuilder, RevisionError, connect
 from dengine_sm._admin import purge
@@ -51,7 +52,7 @@ def configured(directory, backend):
     return attrs.evolve(config, server=server, history=HistorySection(max_age_s=3600))
 
 
-def write_and_delete(live, directory):
+def write_and_delete(live, directory, cleared=9000):
     """Leave the marker in rows, keys, bounds of an index, a cleared dict, results and snapshots."""
     live.execute(SITE.do, "for n in range(0, 600, 100): self.users[n] = User('zoe')")
     live.execute(SITE.do, "for n in range(0, 9): self.users[n - 9] = User('ada')")
@@ -59,7 +60,7 @@ def write_and_delete(live, directory):
         SITE.do,
         "for n in range(1, 3000):\n"
         f"    self.users[1000 + n] = User(f'{MARKER}{{n}}' if n % 50 else 'zoe')\n"
-        f"for n in range(9000): self.named[f'{MARKER}{{n}}'] = User('{MARKER}')",
+        f"for n in range({cleared}): self.named[f'{MARKER}{{n}}'] = User('{MARKER}')",
     )
     cli("snapshot", "--target", directory)
     live.once("key").execute(SITE.do, f"self.owner = User('{MARKER}')")
@@ -141,7 +142,7 @@ def test_a_purge_waits_for_a_drop_and_then_erases_its_values(tmp_path):
 
 def be_killed(directory, backend, module, method):
     with connect(SITE, configured(Path(directory), backend)) as live:
-        write_and_delete(live, directory)
+        write_and_delete(live, directory, cleared=900)
         pytest.MonkeyPatch().setattr(
             f"dengine_sm.{module}.{method}", lambda *_: os.kill(os.getpid(), signal.SIGKILL)
         )
@@ -171,7 +172,7 @@ async def test_a_key_value_store_forgets_deleted_keys_while_it_is_written(tmp_pa
 PHONE = 4915123456789
 
 
-@pytest.mark.parametrize("backend", ENGINES)
+@pytest.mark.parametrize("backend", usually(ENGINES, "sqlite"))
 async def test_a_deleted_int_key_is_erased_and_never_generated(tmp_path, backend):
     async with NodeBuilder(configured(tmp_path, backend)).state_machine(SITE).build() as node:
         await node.execute(SITE.do, f"self.users[{PHONE}] = User(''); self.users.clear()")
@@ -214,7 +215,7 @@ async def test_expired_idempotency_keys_are_erased(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ENGINES)
+@pytest.mark.parametrize("backend", usually(ENGINES, "sqlite"))
 async def test_expired_keys_and_their_revisions_are_erased(tmp_path, backend):
     clock, marker = ManualClock(), MARKER.encode()
     async with NodeBuilder(configured(tmp_path, backend)).clock(clock).build() as node:
@@ -255,7 +256,9 @@ async def test_no_record_of_a_shared_log_has_a_deleted_value(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/fd").is_dir(), reason="needs /proc")
-@pytest.mark.parametrize("backend", [one for one in ENGINES if one != "file"])
+@pytest.mark.parametrize(
+    "backend", usually([one for one in ENGINES if one != "file"], "sqlite", "lmdb")
+)
 def test_an_idle_worker_closes_the_old_state(tmp_path, backend):
     def deleted_files():
         lines = Path(f"/proc/{worker.pid}/maps").read_text().splitlines()

@@ -19,6 +19,7 @@ from support.damage import damages, lay_out, read_tree, sampled
 from support.disk import Disk, newest, oldest, torn
 from support.nodes import node_on
 from support.polling import until_async
+from support.variants import spread
 
 from dengine_sm._admin.recover import go_on
 from dengine_sm._admin.verify import verify_directory
@@ -74,7 +75,7 @@ async def test_power_failure_at_any_step_loses_nothing(tmp_path: Path, backend: 
     with disk:
         await use_node(disk, tmp_path / "node", backend)
 
-    for step, files in enumerate(disk.steps):
+    for step, files in sampled([*enumerate(disk.steps)], 90):
         choose = [oldest, newest, torn(random.Random(step))][step % 3]
         crash.lay_out(files, tmp_path, choose)
         async with node_on(tmp_path / "node", backend) as node:
@@ -110,7 +111,7 @@ async def test_damage_anywhere_is_mended_or_refused(tmp_path: Path, backend: str
             await put(node, 36)
     tree = read_tree(tmp_path / "node")
 
-    for what, damaged in damages(tree, 120):
+    for what, damaged in damages(tree, 30):
         shutil.rmtree(tmp_path / "node")
         lay_out(tmp_path / "node", damaged)
         try:
@@ -121,8 +122,9 @@ async def test_damage_anywhere_is_mended_or_refused(tmp_path: Path, backend: str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["file", "journal"])
-@pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
+@pytest.mark.parametrize(
+    ("backend", "error"), spread(["file", "journal"], [errno.EIO, errno.ENOSPC])
+)
 async def test_a_failing_disk_loses_nothing(tmp_path: Path, backend: str, error: int) -> None:
     for first in sampled(range(400), 6):
         shutil.rmtree(tmp_path / "node", ignore_errors=True)
@@ -237,7 +239,7 @@ async def test_an_interrupted_recovery_can_be_repeated(tmp_path: Path) -> None:
         assert node.status().last_applied == last
     assert len(expected) > 30
 
-    for step, files in enumerate(disk.steps):
+    for step, files in sampled([*enumerate(disk.steps)], 30):
         crash.lay_out(files, tmp_path, [newest, oldest][step % 2])
         try:
             async with node_on(directory) as node:

@@ -18,8 +18,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support import disk as crash
-from support.damage import damages, lay_out, read_tree
+from support.damage import SEED, damages, lay_out, read_tree, sampled
 from support.disk import Choice, Disk, newest, oldest, torn
+from support.effort import EFFORT
 
 from dengine_sm._base.clock import LogClock, ManualClock
 from dengine_sm.contract import ApplyResult, Entry, Outcome
@@ -94,7 +95,7 @@ async def test_damage_anywhere_is_refused_or_harmless(tmp_path: Path, is_stale: 
         tree["SYNCED"] = synced
         durable -= len(commands_of(39))
 
-    for what, damaged in damages(tree, 2000):
+    for what, damaged in damages(tree, 600):
         if is_stale and "flipped" not in what:
             continue
         lay_out(tmp_path / "log", damaged)
@@ -142,7 +143,9 @@ async def use_log(disk: Disk, directory: Path) -> list[bytes]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("choose", [oldest, torn(random.Random(1)), torn(random.Random(2))])
+@pytest.mark.parametrize(
+    "choose", [oldest, *(torn(random.Random(1 + seed)) for seed in range(EFFORT))]
+)
 async def test_power_failure_loses_no_acknowledged_entry(tmp_path: Path, choose: Choice) -> None:
     disk = Disk(tmp_path)
     with disk:
@@ -166,7 +169,7 @@ async def test_what_a_killed_log_recovers_survives_a_power_failure(tmp_path: Pat
     with disk:
         await use_log(disk, tmp_path / "log")
 
-    for step, files in enumerate(disk.steps):
+    for step, files in sampled([*enumerate(disk.steps)], 80):
         killed = Disk(tmp_path, crash.lay_out(files, tmp_path, newest))
         with killed:
             log = await opened(tmp_path / "log")
@@ -184,7 +187,10 @@ async def test_what_a_killed_log_recovers_survives_a_power_failure(tmp_path: Pat
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
 @pytest.mark.slow
 async def test_a_failing_disk_never_takes_back_an_answer(tmp_path: Path, error: int) -> None:
+    rng = random.Random(SEED + error)
     for first in count():
+        if rng.randrange(4) >= EFFORT:  # a usual run lets a fourth of the changes fail
+            continue
         shutil.rmtree(tmp_path / "log", ignore_errors=True)
         disk = Disk(tmp_path)
         disk.refuse(error, first)

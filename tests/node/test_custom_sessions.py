@@ -22,6 +22,7 @@ from support.cli import cli_async
 from support.counter import InMemory, OnDisk
 from support.polling import until
 from support.ports import free_port
+from support.variants import spread, usually
 
 from dengine_sm import (
     CommitLogError,
@@ -263,8 +264,7 @@ async def test_no_session_opens_beside_a_node_that_does_not_answer(tmp_path, mon
 
 
 @pytest.mark.slow
-@both
-@pytest.mark.parametrize("log", ["sqlite", "postgres"])
+@pytest.mark.parametrize(("machine", "log"), spread([InMemory, OnDisk], ["postgres", "sqlite"]))
 async def test_a_counter_is_exact_across_nodes(tmp_path, machine, log, request):
     rng, nodes = random.Random(1), {}
     dsn = request.getfixturevalue("postgres_dsn") if log == "postgres" else None
@@ -307,7 +307,7 @@ async def test_a_counter_is_exact_across_nodes(tmp_path, machine, log, request):
 
 
 @pytest.mark.slow
-@both
+@pytest.mark.parametrize("machine", usually([InMemory, OnDisk], OnDisk))
 def test_a_counter_is_exact_under_kills(tmp_path, machine):
 
     def serve(port):

@@ -136,16 +136,15 @@ def test_a_mount_point_is_not_emptied(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
-@pytest.mark.parametrize("command", ["backup - --data-dir", "recover --data-dir", "verify"])
-def test_commands_that_read_change_nothing(tmp_path: Path, backend: str, command: str) -> None:
+def test_commands_that_read_change_nothing(tmp_path: Path, backend: str) -> None:
     asyncio.run(fill(tmp_path, backend))
     (tmp_path / "LOCK").unlink()
     before = everything(tmp_path)
 
-    done = cli(*command.split(), tmp_path, code=None)
+    for command in ("backup - --data-dir", "recover --data-dir", "verify"):
+        cli(*command.split(), tmp_path, code=_exit_codes.OK)
 
-    assert done.exit_code == _exit_codes.OK
-    assert everything(tmp_path) == before
+        assert everything(tmp_path) == before, command
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

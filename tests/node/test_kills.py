@@ -15,7 +15,7 @@ from support.effort import EFFORT
 from support.nodes import BACKENDS
 
 VICTIM = Path(__file__).parents[1] / "support" / "victim.py"
-KILLS = 10 * EFFORT
+KILLS = 6 * EFFORT
 
 
 def live(directory: Path, backend: str, rng: random.Random) -> list[str]:

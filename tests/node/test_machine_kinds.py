@@ -6,6 +6,7 @@ import logging
 import pytest
 from conformance.stores import Unsynced
 from support.cli import cli, cli_json
+from support.variants import spread, usually
 from support.wallets import crash, node_of
 
 from dengine_sm import ConfigError, SimpleStateMachine, SnapshotError, connect
@@ -17,7 +18,9 @@ from dengine_sm.errors import UpgradeRequiredError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.shared import SharedLog
 
-names = pytest.mark.parametrize("name", ["store", "kv", "machine Shop"])
+LOGS = "embedded", "shared"
+NAMES = "kv", "machine Shop", "store"
+names = pytest.mark.parametrize("name", NAMES)
 
 
 def tally(name, number=1, factor=1, **members):
@@ -49,7 +52,7 @@ def as_in_0_5_0(number=1):
     return tally("kv", number, __traits__=Traits(MachineKind.KEY_VALUE))
 
 
-@pytest.fixture(params=["embedded", "shared"])
+@pytest.fixture(params=LOGS)
 def node(request, tmp_path):
     def node(machine, name="data"):
         shared = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
@@ -60,7 +63,7 @@ def node(request, tmp_path):
     return node
 
 
-@names
+@pytest.mark.parametrize(("node", "name"), spread(LOGS, NAMES), indirect=["node"])
 async def test_a_new_version_keeps_what_was_acknowledged(node, name):
     async with node(tally(name, 2)) as old:
         assert (await old.propose(b"5")).value == f"{name}/2".encode()
@@ -92,8 +95,8 @@ def test_it_can_be_connected_to(tmp_path, name):
             assert connection.query(b"") == total
 
 
-@pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("number", [1, 4])
+@pytest.mark.parametrize(("node", "is_killed"), spread(LOGS, [True, False]), indirect=["node"])
 async def test_the_data_that_0_5_0_took_for_the_store_opens(node, number, is_killed):
     await (old := node(as_in_0_5_0(number))).start()
     await old.propose(b"2")
@@ -155,7 +158,9 @@ def what_the_tools_say(root, format):
     return said
 
 
-@pytest.mark.parametrize("format", ["kv/3", "kv/4", "machine Shop/2"])
+@pytest.mark.parametrize(
+    "format", usually(["kv/3", "kv/4", "machine Shop/2"], "kv/3", "machine Shop/2")
+)
 def test_the_tools_treat_it_as_any_custom_machine(tmp_path, format):
     expected = what_the_tools_say(tmp_path / "plain", "store/" + format[-1])
 

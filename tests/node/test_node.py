@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.effort import EFFORT
 from support.nodes import JournalEngine, node_on, source_of
+from support.variants import usually
 
 from dengine_sm.contract import ApplyResult, Survives
 from dengine_sm.errors import (
@@ -96,7 +98,7 @@ async def test_stopping_under_load_answers_every_caller_truly(tmp_path: Path) ->
                 answers[number] = exc
                 return
 
-    for round_ in range(40):
+    for round_ in range(15 * EFFORT):
         async with node_on(tmp_path) as node, asyncio.timeout(30):
             tasks = [asyncio.create_task(propose(node)) for _ in range(50)]
             while len(answers) < round_ * 300:
@@ -258,7 +260,7 @@ def open_files() -> set[tuple[str, str]]:
     return found
 
 
-@pytest.mark.parametrize("backend", ["file", "journal"])
+@pytest.mark.parametrize("backend", usually(["file", "journal"], "journal"))
 async def test_a_start_that_is_cancelled_or_stopped_leaves_nothing_open(
     tmp_path: Path, backend: str
 ) -> None:
