@@ -1,5 +1,6 @@
 """Every command that takes data, against every kind of location."""
 
+import asyncio
 import itertools
 import json
 import os
@@ -16,13 +17,16 @@ from pathlib import Path
 import click
 import pytest
 from admin.test_past import files_in
-from support.cli import cli, cli_json
+from support.applications import config_of
+from support.cli import cli, cli_async, cli_json
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.variants import usually
 
-from dengine_sm import Machine, after_commit, command, connect, query, task
+from dengine_sm import Machine, NodeBuilder, after_commit, command, connect, query, task
 from dengine_sm.cli import _exit_codes, _index, main
 from dengine_sm.config import HistorySection
 from dengine_sm.files import DirectoryLock
+from dengine_sm.server import NodeServer
 
 SHOP = f"--machine {__name__}:Shop"
 DIRECTORIES = {"stopped", "hosted", "served", "config"}
@@ -206,16 +210,20 @@ def words_of(line, place, **values):
     return [*head.split(), "--target", place, *dashes.split(), *tail.split()]
 
 
-def kinds(*left_out):
-    slow = pytest.mark.slow
-    return [pytest.param(one, marks=slow) for one in sorted(KINDS - {*left_out})]
+def kinds(*usual, of=KINDS):
+    """A usual run takes one of the kinds that a table treats alike, and each test another."""
+    return pytest.mark.parametrize("kind", usually(sorted(of), *usual))
 
 
-@pytest.mark.parametrize("kind", kinds("hosted"))  # `connect` hosts no key-value store
+@pytest.mark.slow
+@kinds("stopped", "served", "archive", "log", of=KINDS - {"hosted"})  # `connect` hosts no keys
 def test_a_command_for_keys_works_or_is_refused_by_name(kind, request):
-    with serving() as address:
-        cli("put", "a", 1, "--target", address)
-        lease = cli("lease", "grant", 600, "--target", address).stdout.split()[0]
+    async def fill():
+        async with NodeBuilder(config_of(Path("data"))).build() as node, NodeServer(node) as server:
+            await cli_async("put", "a", 1, "--target", server.address)
+            return await cli_async("lease", "grant", 600, "--target", server.address)
+
+    lease = asyncio.run(fill()).stdout.split()[0]
     with ExitStack() as stack:
         place = place_of(kind, stack, lambda: request.getfixturevalue("new_log")())
 
@@ -224,7 +232,8 @@ def test_a_command_for_keys_works_or_is_refused_by_name(kind, request):
             check(words_of(line, place, lease=lease), kind in works_on, kind)
 
 
-@pytest.mark.parametrize("kind", kinds())
+@pytest.mark.slow
+@kinds("config", "hosted", "continuous", "log", "server")
 def test_a_command_for_an_application_works_or_is_refused_by_name(kind, request):
     fill_shop()
     with ExitStack() as stack:
@@ -240,7 +249,8 @@ def test_a_command_for_an_application_works_or_is_refused_by_name(kind, request)
             check(words_of(line, place, code=code, **ids), kind in works_on, kind)
 
 
-@pytest.mark.parametrize("kind", kinds())
+@pytest.mark.slow
+@kinds("stopped", "hosted", "archive", "log")
 def test_a_command_that_copies_works_or_is_refused_by_name(kind, new_log, monkeypatch):
     monkeypatch.setattr("dengine_sm._admin.move.OnServers.nodes", lambda _: [])
     fill_shop()

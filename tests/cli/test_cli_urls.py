@@ -19,6 +19,7 @@ from support.counter import InMemory
 from support.etcd import run_etcd
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.variants import spread, usually
 
 from dengine_sm import (
     DEngineError,
@@ -137,8 +138,10 @@ def data():
     return "data"
 
 
-@pytest.mark.parametrize("secret", [PASSWORD, f"a {PASSWORD}", f"a/{PASSWORD}@'b"])
-@pytest.mark.parametrize("scheme", ["postgresql", "postgress", "https"])
+@pytest.mark.parametrize(
+    ("scheme", "secret"),
+    spread(["postgresql", "postgress", "https"], [f"a/{PASSWORD}@'b", f"a {PASSWORD}", PASSWORD]),
+)
 @pytest.mark.parametrize(
     "line",
     [
@@ -301,7 +304,14 @@ def test_a_purge_asks_for_the_code_while_values_wait_for_a_conversion(data, url,
     assert "add --machine" in cli("purge", "--yes", "--target", url, code=5).stderr
 
 
-@pytest.fixture(params=["postgres", "etcd", "nats"])
+LOGS = "postgres", "etcd", "nats"
+
+
+def usually_on(log):
+    return pytest.mark.parametrize("any_url", usually(LOGS, log), indirect=True)
+
+
+@pytest.fixture(params=LOGS)
 def any_url(request, tmp_path):
     if request.param == "postgres":
         yield request.getfixturevalue("url")
@@ -379,6 +389,7 @@ def test_another_search_path_neither_reads_nor_moves_the_log(url):
 
 
 @pytest.mark.slow
+@usually_on("postgres")
 def test_a_log_serves_nobody_until_its_move_has_finished(data, any_url, monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt

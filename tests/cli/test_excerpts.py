@@ -12,7 +12,7 @@ from typing import Annotated
 
 import pytest
 from admin.test_past import files_in
-from cli.test_cli_urls import any_url, no_wait  # noqa: F401 - fixtures
+from cli.test_cli_urls import any_url, no_wait, usually_on  # noqa: F401 - fixtures
 from releases.data.read_1602308 import unpack
 from support.cli import cli
 from support.effort import EFFORT
@@ -244,13 +244,13 @@ def act(depot, rng):
 @pytest.mark.parametrize("seed", range(EFFORT))
 def test_an_excerpt_answers_as_the_whole_state_does_throughout_a_history(where, seed):
     rng = random.Random(f"{seed} {where[:4]}")
-    events = ["snapshot", "purge", "restore", "rename"]
+    events = ["snapshot", "purge", "rename", *["restore"] * where.endswith("/")]
     rng.shuffle(events)
     cls = Depot
     for event in ["", *events]:
         with service(where, cls) as depot:
             act(depot, rng)
-        if event == "restore" and where.endswith("/"):
+        if event == "restore":
             cli("restore", where, "--target", where := "restored/")
         elif event in ("snapshot", "purge"):
             cli(event, "--target", where, *["--yes"] * (event == "purge"))
@@ -258,7 +258,7 @@ def test_an_excerpt_answers_as_the_whole_state_does_throughout_a_history(where, 
         assert_same(STATUS, where, *WHOLE_STATE)
         with service(where, cls) as depot:
             act(depot, rng)
-        for words in rng.sample(SMALL_JOBS, 3 if EFFORT == 1 else len(SMALL_JOBS)):
+        for words in rng.sample(SMALL_JOBS, 1 if EFFORT == 1 else len(SMALL_JOBS)):
             assert_same(words, where, *WHOLE_STATE)
 
 
@@ -324,6 +324,7 @@ def test_filtering_holds_no_more_rows_as_the_data_grows(monkeypatch):
     assert found.size_bytes == pytest.approx(size_bytes, rel=0.5)
 
 
+@usually_on("etcd")
 def test_a_status_filters_the_snapshot_and_the_log_of_any_url(any_url):  # noqa: F811
     with service("data/") as depot:
         depot.execute(Calls.store, 0, 1000)

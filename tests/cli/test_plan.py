@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import tarfile
 from itertools import count
 from pathlib import Path
@@ -19,11 +20,16 @@ UNIQUE = "table()", "table(unique=['name'])"
 NUMBERS = count()
 
 
-@pytest.fixture
-def data(tmp_path):
-    with connect(machine := site(), tmp_path / "data") as service:
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    with connect(machine := site(), directory := tmp_path_factory.mktemp("data")) as service:
         service.execute(machine.do, "for n in range(3): self.users[n] = User(str(n % 2), n)")
-    return tmp_path / "data"
+    return directory
+
+
+@pytest.fixture
+def data(original, tmp_path):
+    return shutil.copytree(original, tmp_path / "data")
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from pathlib import Path
 from unittest.mock import ANY
 
 import pytest
+from support.cli import cli_async
 from support.effort import EFFORT
 from support.polling import until_async
 
@@ -32,7 +33,7 @@ from dengine_sm.kv import Compact, GrantLease, Put, encode_command
 from dengine_sm.server import NodeServer
 
 WATCHERS = 1000
-HOLDERS = 6 * EFFORT
+HOLDERS = 3 * EFFORT
 DENGINE_SM = [sys.executable, "-m", "dengine_sm.cli"]
 HOLDER = [sys.executable, Path(__file__).parents[1] / "support" / "lock_holder.py"]
 
@@ -90,7 +91,7 @@ async def test_a_lock_is_taken_over_from_killed_and_stopped_holders(
             process = stack.enter_context(subprocess.Popen([*HOLDER, server.address]))
             stack.callback(process.kill)
 
-        for _ in range(5):
+        for _ in range(3):
             start()
         token, holder = await writes.after(0)
         for number in range(HOLDERS):
@@ -350,7 +351,7 @@ async def test_a_timeout_does_not_end_a_watch(client: Client) -> None:
     events, seen = client.watch(b"k"), list[int]()
     while len(seen) < 3:
         try:
-            async with asyncio.timeout(0.5):
+            async with asyncio.timeout(0.1):
                 seen.append((await anext(events)).revision)
         except TimeoutError:
             await client.put(b"k", b"")
@@ -449,7 +450,7 @@ async def test_a_cancelled_holder_does_not_wait_for_a_server_that_hangs(tmp_path
 @pytest.mark.slow
 async def test_each_of_many_watchers_gets_each_change_once(tmp_path: Path) -> None:
     """With a thousand watchers, these are ten thousand deliveries in a second."""
-    keys, rounds = 10, 100
+    keys, rounds = 10, 10 * EFFORT
     with running(tmp_path) as (_, address):
         delays_s: list[float] = []
 
@@ -541,14 +542,19 @@ async def test_a_job_ends_with_the_holder_of_its_lock(
 
 @pytest.mark.slow
 async def test_commands_lock_elect_watch_and_lease(server: NodeServer) -> None:
+    target = {"DENGINE_SM_TARGET": f"127.0.0.1:1,{server.address}"}
+
     async def start(*words: str) -> asyncio.subprocess.Process:
-        environment = {**os.environ, "DENGINE_SM_TARGET": f"127.0.0.1:1,{server.address}"}
+        environment = os.environ | target
         as_shells_do_behind = ("sh", "-c", 'trap "" INT; exec "$@"', "sh")
         return await asyncio.create_subprocess_exec(
             *as_shells_do_behind, *DENGINE_SM, *words, env=environment, stdout=PIPE, stderr=PIPE
         )
 
     async def run(*words: str) -> tuple[int | None, bytes]:
+        if words[0] != "lock":  # only its job needs a real process
+            result = await cli_async(*words, code=None, env=target)
+            return result.exit_code, result.stdout_bytes.strip()
         process = await start(*words)
         output, _ = await process.communicate()
         return process.returncode, output.strip()

@@ -179,110 +179,109 @@ async def test_every_call_asks_who_calls_and_for_a_role(address: str) -> None:
     }
 
 
-@pytest.mark.parametrize(
-    ("method", "fields", "is_allowed"),
-    [
-        (KV + "HandleClientWrite", {"command": {"insert": {"key": b"shop/1"}}}, True),
-        (KV + "HandleClientWrite", {"command": {"delete": {"key": b"prices/1"}}}, False),
-        (KV + "HandleClientWrite", {"command": {"compare_and_swap": {"key": b"shop"}}}, False),
-        (KV + "HandleClientWrite", {"command": {"insert": {"key": b"blind"}}}, True),
-        (KV + "HandleClientWrite", {"command": {"compare_and_swap": {"key": b"blind"}}}, False),
-        (KV + "HandleClientRead", {"keys": [b"shop/1", b"prices/1"]}, True),
-        (KV + "HandleClientRead", {"keys": [b"shop/1", b"other"]}, False),
-        (KV + "HandleClientScan", {"prefix": b"prices/1"}, True),
-        (KV + "HandleClientScan", {"prefix": b"price"}, False),
-        (KV + "Watch", {"key": b"other"}, False),
-        (KV + "Watch", {"key": b"price", "prefix": True}, False),
-        (OWN + "Get", {"keys": [b"prices/1"]}, True),
-        (OWN + "Scan", {"prefix": b"shop/"}, True),
-        (OWN + "Scan", {"prefix": b"", "start_after": b"shop/"}, False),
-        (OWN + "TakeSnapshot", {}, False),
-        (ETCD + "KV/Put", {"key": b"shop/1"}, True),
-        (ETCD + "KV/Put", {"key": b"prices/1"}, False),
-        (ETCD + "KV/Range", {"key": b"prices/", "range_end": b"prices0"}, True),
-        (ETCD + "KV/Range", {"key": b"prices/1", "range_end": b"prices/9"}, True),
-        (ETCD + "KV/Range", {"key": b"prices/", "range_end": b"prices1"}, False),
-        (ETCD + "KV/Range", {"key": b"prices/", "range_end": b"\0"}, False),
-        (ETCD + "KV/DeleteRange", {"key": b"shop/", "range_end": b"shop0"}, True),
-        (ETCD + "KV/DeleteRange", {"key": b"prices/", "range_end": b"prices0"}, False),
-        (ETCD + "KV/Txn", {"compare": [{"key": b"prices/1"}], "success": [SHOP]}, True),
-        (ETCD + "KV/Txn", {"compare": [{"key": b"other"}]}, False),
-        (ETCD + "KV/Txn", {"failure": [{"request_txn": {"success": [PRICES]}}]}, False),
-        (ETCD + "KV/Txn", {"success": [LEASED]}, False),
-        (ETCD + "KV/Compact", {"revision": 1}, False),
-        (ETCD + "Lease/LeaseGrant", {"TTL": 9}, True),
-        (ETCD + "Lease/LeaseLeases", {}, True),
-        (ETCD + "Lease/LeaseKeepAlive", {"ID": 7}, False),
-        (ETCD + "Lease/LeaseTimeToLive", {"ID": 7}, True),
-        (ETCD + "Lease/LeaseTimeToLive", {"ID": 7, "keys": True}, False),
-        (ETCD + "Maintenance/Status", {}, True),
-        (ETCD + "Maintenance/HashKV", {}, False),
-        ("/v3lockpb.Lock/Lock", {"name": b"shop"}, True),
-        ("/v3lockpb.Lock/Lock", {"name": b"prices"}, False),
-    ],
-)
-async def test_roles_hold_for_keys_and_prefixes(
-    address: str, method: str, fields: dict[str, Any], is_allowed: bool
-) -> None:
-    [request_type] = [
-        GetMessageClass(one.input_type)
+CALLS: list[tuple[str, dict[str, Any], bool]] = [
+    (KV + "HandleClientWrite", {"command": {"insert": {"key": b"shop/1"}}}, True),
+    (KV + "HandleClientWrite", {"command": {"delete": {"key": b"prices/1"}}}, False),
+    (KV + "HandleClientWrite", {"command": {"compare_and_swap": {"key": b"shop"}}}, False),
+    (KV + "HandleClientWrite", {"command": {"insert": {"key": b"blind"}}}, True),
+    (KV + "HandleClientWrite", {"command": {"compare_and_swap": {"key": b"blind"}}}, False),
+    (KV + "HandleClientRead", {"keys": [b"shop/1", b"prices/1"]}, True),
+    (KV + "HandleClientRead", {"keys": [b"shop/1", b"other"]}, False),
+    (KV + "HandleClientScan", {"prefix": b"prices/1"}, True),
+    (KV + "HandleClientScan", {"prefix": b"price"}, False),
+    (KV + "Watch", {"key": b"other"}, False),
+    (KV + "Watch", {"key": b"price", "prefix": True}, False),
+    (OWN + "Get", {"keys": [b"prices/1"]}, True),
+    (OWN + "Scan", {"prefix": b"shop/"}, True),
+    (OWN + "Scan", {"prefix": b"", "start_after": b"shop/"}, False),
+    (OWN + "TakeSnapshot", {}, False),
+    (ETCD + "KV/Put", {"key": b"shop/1"}, True),
+    (ETCD + "KV/Put", {"key": b"prices/1"}, False),
+    (ETCD + "KV/Range", {"key": b"prices/", "range_end": b"prices0"}, True),
+    (ETCD + "KV/Range", {"key": b"prices/1", "range_end": b"prices/9"}, True),
+    (ETCD + "KV/Range", {"key": b"prices/", "range_end": b"prices1"}, False),
+    (ETCD + "KV/Range", {"key": b"prices/", "range_end": b"\0"}, False),
+    (ETCD + "KV/DeleteRange", {"key": b"shop/", "range_end": b"shop0"}, True),
+    (ETCD + "KV/DeleteRange", {"key": b"prices/", "range_end": b"prices0"}, False),
+    (ETCD + "KV/Txn", {"compare": [{"key": b"prices/1"}], "success": [SHOP]}, True),
+    (ETCD + "KV/Txn", {"compare": [{"key": b"other"}]}, False),
+    (ETCD + "KV/Txn", {"failure": [{"request_txn": {"success": [PRICES]}}]}, False),
+    (ETCD + "KV/Txn", {"success": [LEASED]}, False),
+    (ETCD + "KV/Compact", {"revision": 1}, False),
+    (ETCD + "Lease/LeaseGrant", {"TTL": 9}, True),
+    (ETCD + "Lease/LeaseLeases", {}, True),
+    (ETCD + "Lease/LeaseKeepAlive", {"ID": 7}, False),
+    (ETCD + "Lease/LeaseTimeToLive", {"ID": 7}, True),
+    (ETCD + "Lease/LeaseTimeToLive", {"ID": 7, "keys": True}, False),
+    (ETCD + "Maintenance/Status", {}, True),
+    (ETCD + "Maintenance/HashKV", {}, False),
+    ("/v3lockpb.Lock/Lock", {"name": b"shop"}, True),
+    ("/v3lockpb.Lock/Lock", {"name": b"prices"}, False),
+]
+"""A method, the fields of its request, and whether the user `shop` may call it."""
+
+
+async def test_roles_hold_for_keys_and_prefixes(node: Node, address: str) -> None:
+    request_types = {
+        f"/{service.full_name}/{one.name}": GetMessageClass(one.input_type)
         for service in _SERVICES
         for one in service.methods
-        if method == f"/{service.full_name}/{one.name}"
-    ]
+    }
 
     async with Channel(address) as channel:
-        observed = await outcome(channel, method, request_type(**fields), "shop")
+        for method, fields, is_allowed in CALLS:
+            await node.propose(encode_command(Delete(b"shop/", b"shop0")))  # a lock waits for these
+            observed = await outcome(channel, method, request_types[method](**fields), "shop")
 
-    assert observed == ("OK" if is_allowed else "PERMISSION_DENIED")
+            assert observed == ("OK" if is_allowed else "PERMISSION_DENIED"), (method, fields)
 
 
-@pytest.mark.parametrize(
-    ("command", "missing"),
-    [
-        (encode_command(Put(b"shop/1", b"", 5)), None),
-        (encode_command(InSession(1, 1, Delete(b"shop/1"))), None),
-        (encode_command(OpenSession()), None),
-        (encode_command(Put(b"other", b"")), "write:other"),
-        (encode_command(Put(b"\xff", b"", 5)), r"write:\xff"),
-        (encode_command(CompareAndSwap(b"prices/1", None, b"")), "write:prices/1"),
-        (encode_command(InSession(1, 1, Put(b"other", b""))), "write:other"),
-        (encode_command(Configure(1, 1, 1, 1)), "root"),
-        (encode_command(Compact(1)), "root"),
-        (encode_command(SetUsers()), "root"),
-        (encode_command(GrantLease(1, 1)), None),
-        (encode_command(RevokeLease(1)), None),
-        (encode_command(RevokeLease(7)), "write:other"),
-        # would keep the owner from revoking it
-        (encode_command(Put(b"shop/1", b"", lease=7)), "write:other"),
-        (encode_command(KeepAlive(7)), "write:other"),
-        (encode_command(Delete(b"shop/", b"shop0")), None),
-        (encode_command(Delete(b"shop/", b"shop1")), "write:shop/ to shop1"),
-        (encode_command(Delete(b"shop/", b"\0")), "write:shop/ to the end"),
-        (encode_command(Transaction((), (Put(b"shop/1", b""), Range(b"shop/1", b"shop/3")))), None),
-        (encode_command(Transaction((), (), (Range(b"other"),))), "read:other"),
-        (encode_command(Transaction((Compare(b"shop", "mod", "=", end=b"t"),))), "read:shop to t"),
-        (encode_command(Transaction((), (Transaction((), (Put(b"a", b""),)),))), "write:a"),
-        (b"of another machine", "root"),
-        (bytes.fromhex("830164" + b"take".hex() + "80"), None),  # [1, "take", []]
-        (bytes.fromhex("850165" + b"takes".hex() + "800101"), "call:takes"),
-        (bytes.fromhex("83646e6f6465616101"), "root"),  # ["node", "a", 1]: of the node itself
-    ],
-)
-async def test_roles_hold_for_each_command_of_a_request(
-    address: str, command: bytes, missing: str | None
-) -> None:
+COMMANDS = [
+    (encode_command(Put(b"shop/1", b"", 5)), None),
+    (encode_command(InSession(1, 1, Delete(b"shop/1"))), None),
+    (encode_command(OpenSession()), None),
+    (encode_command(Put(b"other", b"")), "write:other"),
+    (encode_command(Put(b"\xff", b"", 5)), r"write:\xff"),
+    (encode_command(CompareAndSwap(b"prices/1", None, b"")), "write:prices/1"),
+    (encode_command(InSession(1, 1, Put(b"other", b""))), "write:other"),
+    (encode_command(Configure(1, 1, 1, 1)), "root"),
+    (encode_command(Compact(1)), "root"),
+    (encode_command(SetUsers()), "root"),
+    (encode_command(GrantLease(1, 1)), None),
+    (encode_command(RevokeLease(1)), None),
+    (encode_command(RevokeLease(7)), "write:other"),
+    # would keep the owner from revoking it
+    (encode_command(Put(b"shop/1", b"", lease=7)), "write:other"),
+    (encode_command(KeepAlive(7)), "write:other"),
+    (encode_command(Delete(b"shop/", b"shop0")), None),
+    (encode_command(Delete(b"shop/", b"shop1")), "write:shop/ to shop1"),
+    (encode_command(Delete(b"shop/", b"\0")), "write:shop/ to the end"),
+    (encode_command(Transaction((), (Put(b"shop/1", b""), Range(b"shop/1", b"shop/3")))), None),
+    (encode_command(Transaction((), (), (Range(b"other"),))), "read:other"),
+    (encode_command(Transaction((Compare(b"shop", "mod", "=", end=b"t"),))), "read:shop to t"),
+    (encode_command(Transaction((), (Transaction((), (Put(b"a", b""),)),))), "write:a"),
+    (b"of another machine", "root"),
+    (bytes.fromhex("830164" + b"take".hex() + "80"), None),  # [1, "take", []]
+    (bytes.fromhex("850165" + b"takes".hex() + "800101"), "call:takes"),
+    (bytes.fromhex("83646e6f6465616101"), "root"),  # ["node", "a", 1]: of the node itself
+]
+"""A command, and the role that the user `shop` lacks for it."""
+
+
+async def test_roles_hold_for_each_command_of_a_request(address: str) -> None:
     allowed = encode_command(Put(b"shop/2", b""))
 
     async with Client(address, token="shop") as client:
-        if missing is None:
-            await client.apply([allowed, command])
-            return
-        with pytest.raises(ClientError) as refusal:
-            await client.apply([allowed, command])
+        for sent, missing in COMMANDS:
+            if missing is None:
+                await client.apply([allowed, sent])
+                continue
+            with pytest.raises(ClientError) as refusal:
+                await client.apply([allowed, sent])
 
-    assert str(refusal.value).endswith(f"PERMISSION_DENIED: user 'shop' has no role for {missing}")
-    assert refusal.value.outcome_known
+            expected = f"PERMISSION_DENIED: user 'shop' has no role for {missing}"
+            assert str(refusal.value).endswith(expected), sent
+            assert refusal.value.outcome_known, sent
 
 
 class Stock(Machine):
