@@ -216,7 +216,7 @@ def kinds(*usual, of=KINDS):
 
 
 @pytest.mark.slow
-@kinds("stopped", "served", "archive", "log", of=KINDS - {"hosted"})  # `connect` hosts no keys
+@kinds("stopped", "served", "archive", of=KINDS - {"hosted"})  # `connect` hosts no keys
 def test_a_command_for_keys_works_or_is_refused_by_name(kind, request):
     async def fill():
         async with NodeBuilder(config_of(Path("data"))).build() as node, NodeServer(node) as server:

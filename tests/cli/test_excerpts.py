@@ -18,6 +18,7 @@ from support.cli import cli
 from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.variants import usually
 
 from dengine_sm import (
     Machine,
@@ -161,7 +162,7 @@ def url(postgres_dsn):  # noqa: F811 - the fixture
     return f"{postgres_dsn}?schema=log_{uuid.uuid4().hex}"
 
 
-@pytest.fixture(params=["directory", "url"])
+@pytest.fixture(params=usually(["directory", "url"], "directory"))
 def where(request):
     return "data/" if request.param == "directory" else request.getfixturevalue("url")
 
@@ -258,7 +259,7 @@ def test_an_excerpt_answers_as_the_whole_state_does_throughout_a_history(where, 
         assert_same(STATUS, where, *WHOLE_STATE)
         with service(where, cls) as depot:
             act(depot, rng)
-        for words in rng.sample(SMALL_JOBS, 1 if EFFORT == 1 else len(SMALL_JOBS)):
+        for words in rng.sample(SMALL_JOBS, 3 if EFFORT == 1 else len(SMALL_JOBS)):
             assert_same(words, where, *WHOLE_STATE)
 
 
