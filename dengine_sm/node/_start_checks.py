@@ -8,11 +8,14 @@ from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import (
     as_declared,
     check_readable,
+    data_name_in,
     newest_built_in,
     rename_advice,
 )
+from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.load import ON
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import CACHE_NAME
 from dengine_sm.contract import LogId, Survives
@@ -22,6 +25,7 @@ from dengine_sm.log.contract import CommitLog, SupportsSegments
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import EarlierDirectory
+from dengine_sm.plugins import GROUP
 
 
 async def open_directory(
@@ -65,8 +69,15 @@ def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = 
         check_readable(path, name, readable)
     if checks_kind and (source.survives is Survives.NOTHING or stored_by(data_dir) != source.name):
         check_kind(readable, source, data_dir, format := stored.get(data_dir / "STATE", ""))
-        if stored_by(data_dir) not in ("", source.name):
+        if format == newest_built_in(format) and _is_of_a_built_in(data_dir, source, format):
             refuse_namesake(readable, source, data_dir, format)
+
+
+def _is_of_a_built_in(data_dir: Path, source: MachineSource, format: str) -> bool:
+    """Tell whether another backend has stored the state, or the class that the format names."""
+    name = stored_by(data_dir)
+    known = (*installed_entry_points(GROUP).names, data_name_in(format))
+    return name != source.name and name.partition(ON)[0].rpartition(".")[2] in known
 
 
 def check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:

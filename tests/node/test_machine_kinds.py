@@ -9,7 +9,7 @@ from support.cli import cli, cli_json
 from support.variants import spread, usually
 from support.wallets import crash, node_of
 
-from dengine_sm import ConfigError, SimpleStateMachine, SnapshotError, connect
+from dengine_sm import ConfigError, Machine, SimpleStateMachine, SnapshotError, connect
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._loader.traits import Traits, traits_of
@@ -129,6 +129,25 @@ async def test_it_does_not_open_the_data_of_the_store(node, request):
         await node(tally("kv", 3)).start()
     async with node("file") as store:
         assert await store.read(b"key") == b"value"
+
+
+async def test_it_does_not_open_the_data_of_a_machine(node):
+    class Shop(Machine):
+        orders: list[int]
+
+    async with node(Shop):
+        pass
+
+    with pytest.raises(ConfigError, match="holds the data of the built-in format 'machine Shop/2'"):
+        await node(tally("machine Shop", 2)).start()
+
+
+async def test_a_renamed_class_opens_what_0_5_0_stored_under_the_stores_name(tmp_path):
+    async with node_of(as_in_0_5_0(3), tmp_path) as old:
+        await old.propose(b"5")
+
+    async with node_of(type("Renamed", (tally("kv", 3),), {}), tmp_path) as new:
+        assert await new.query_bytes(b"") == b"5"
 
 
 def what_the_tools_say(root, format):
