@@ -84,15 +84,6 @@ class Membership:
             if node not in (*mark.told, *mark.skipped_by)
         ]
 
-    async def is_alone(self) -> bool:
-        """Tell whether no other node is live; wait for those that have only just stopped."""
-        client, deadline_s = self._client, time.monotonic() + _ROLL_CALL_S
-        while {one.name for one in await client.members()} - {client.metadata.node}:
-            if time.monotonic() > deadline_s:
-                return False
-            await asyncio.sleep(PAUSE_S)
-        return True
-
     async def call_roll(self) -> None:
         """Raise `CommitLogError` unless all live nodes answer that they read envelopes."""
         client, follower = self._client, self._follower

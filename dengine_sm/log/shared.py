@@ -294,8 +294,7 @@ class SharedLog:
 
     async def reach_beginning(self) -> bool:
         """Lower `first_index` to 1 for the next `follow`; tell whether that is possible."""
-        # Other nodes may have the code from before an edit, and would not survive the comparison.
-        return await self._membership.is_alone() and await self._follower.reach_beginning()
+        return await self._follower.reach_beginning()
 
     def hurry(self) -> None:
         """Tell the store that this node waits for an entry of another."""

@@ -11,6 +11,7 @@ from dengine_sm._base.format_names import as_declared, check_readable
 from dengine_sm._base.places import raised_at
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm._loader.source import MachineSource, format_of, formats_of, install_into
 from dengine_sm._loader.traits import traits_of
 from dengine_sm.contract import LogId, StateMachine
@@ -109,7 +110,11 @@ async def _install(
         if format in versions.alike:
             # The code may have been edited under the same version, and have expected no snapshot.
             versions.passed_over = max(versions.passed_over, snapshot.metadata.last_included.index)
-            if log is not None and (log.is_shared or not is_reported) and await _is_whole(log):
+            if (
+                log is not None
+                and (log.is_shared or not is_reported)
+                and await _may_replay(log, machine)
+            ):
                 versions.load_error = versions.load_error or exc
                 text = f"{snapshot.directory}: loading it raised {exc!r}{raised_at(exc)}"
                 raise SnapshotError(text, path=snapshot.directory) from exc
@@ -125,8 +130,10 @@ async def _install(
         raise
 
 
-async def _is_whole(log: CommitLog) -> bool:
+async def _may_replay(log: CommitLog, machine: StateMachine) -> bool:
     """Tell whether a replay can begin at entry 1, and prepare a shared log for that."""
+    if log.is_shared and is_reproducible(machine):
+        return False  # the comparison of snapshots would stop the nodes that have the earlier code
     shared = offered(log, SupportsBeginning)
     return log.first_index <= 1 or (shared is not None and await shared.reach_beginning())
 

@@ -294,12 +294,7 @@ class Snapshotter:
     async def at_mark(self) -> None:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
-        # A replay in place of a snapshot must not contradict the checksums of the earlier code.
-        versions = self._manager.versions
-        is_replayed = (
-            versions is not None and 0 < self._manager.applied.index <= versions.passed_over
-        )
-        if self._writing.locked() or self._obstacle() or is_replayed:
+        if self._writing.locked() or self._obstacle():
             await self.skip_mark()
             settle(waiting, None)
             return

@@ -78,9 +78,7 @@ class Upgrade:
                 await self._proposer.propose(b"")
             await self._applier.wait_applied(0)
         versions.is_serving, self.is_pending = True, False
-        # The other nodes of a cluster cannot replay the log while this one is live.
-        is_needed_by_others = self._shared is not None and versions.load_error is not None
-        if before == versions.own and not (is_needed_by_others or self._lacks_snapshot(newest)):
+        if before == versions.own and not self._lacks_snapshot(newest):
             if 0 < versions.passed_over == self._applier.applied.index:
                 await self._proposer.propose(b"")  # or a backup would be that snapshot again
             return False

@@ -21,6 +21,7 @@ def edition(field, version="", error=KeyError, **members):
             raise error(field)
         return json.loads(path.read_text())
 
+    members = {"has_reproducible_snapshots": False, **members}
     return wallet(1, snapshot_format=version, generate_snapshot_data=save, load=load, **members)
 
 
@@ -79,14 +80,13 @@ async def test_the_commands_of_an_earlier_version_are_not_replayed(start):
 
 
 @pytest.mark.parametrize("start", ["shared"], indirect=True)
-async def test_an_edited_node_does_not_join_a_live_one(start, monkeypatch):
-    monkeypatch.setattr("dengine_sm.log._membership._ROLL_CALL_S", 0)
-    async with start(edition("first"), history="1d") as live:
+async def test_an_edited_node_does_not_join_replicas_that_are_compared(start):
+    async with start(edition("first", has_reproducible_snapshots=True), history="1d") as live:
         await live.propose(b"5")
         await live.take_snapshot()
 
         with pytest.raises(KeyError, match="second"):
-            await start(edition("second"), "edited").start()
+            await start(edition("second", has_reproducible_snapshots=True), "edited").start()
 
         await live.propose(b"1")
         await live.take_snapshot()
