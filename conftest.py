@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -84,3 +85,31 @@ def _own_log_level() -> Iterator[None]:
 def _private_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Keep the caches of URLs out of the user's home directory."""
     os.environ["DENGINE_SM_CACHE_DIR"] = str(tmp_path_factory.mktemp("caches"))
+
+
+class _SysWithout:
+    """Stands for `sys`, but lists fewer modules."""
+
+    def __init__(self, hidden: set[str]) -> None:
+        self._hidden = hidden
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(sys, name)
+
+    @property
+    def modules(self) -> dict[str, object]:
+        return {name: one for name, one in sys.modules.copy().items() if name not in self._hidden}
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _without_other_tests(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Count only the test modules that this one uses as code of its application.
+
+    A connection or node hashes the file of each loaded module, and pytest loads hundreds of them.
+    """
+    used = {getattr(one, "__module__", None) for one in vars(request.module).values()}
+    tests = {name for name in [*sys.modules] if name.rpartition(".")[2].startswith("test_")}
+    with pytest.MonkeyPatch.context() as patch:
+        hidden = tests - used - {request.module.__name__}
+        patch.setattr("dengine_sm._connect.loaded_code.sys", _SysWithout(hidden))
+        yield

@@ -7,8 +7,9 @@ import re
 import attrs
 import pytest
 from conformance.custom import BANKS, Bank, DurableBank, QueryBank, bank_subject
-from conformance.trials import ShortTrial, with_repeats
+from conformance.trials import ShortTrial
 from hypothesis import strategies as st
+from support.variants import with_repeats
 
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial

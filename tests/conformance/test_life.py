@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from conformance import lives
-from conformance.trials import with_repeats
+from support.variants import with_repeats
 
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._harness.findings import require

@@ -48,9 +48,3 @@ class ShortTrial(Trial):
         text = failure_text("", [*self.findings.values()], "")
         if EFFORT == 1 and self.findings and re.search(self._expected, text):
             pytest.skip("found")  # a check that has findings fails even if it is skipped
-
-
-def with_repeats(names, repeats):
-    """Return names as parameters; those in `repeats` are left to a longer run."""
-    assert {*names} >= {*repeats}
-    return [pytest.param(one, marks=[pytest.mark.exhaustive] * (one in repeats)) for one in names]

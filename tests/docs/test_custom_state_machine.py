@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.variants import checks
 
 from dengine_sm import BaseStateMachine, CorruptionError, Entry, LogId, StateMachine
 
@@ -117,11 +118,12 @@ def test_the_benchmark_runs(site: Path, tmp_path: Path) -> None:
 def test_the_installed_plugin_passes_the_kit(site: Path, tmp_path: Path) -> None:
     kit = ["-m", "dengine_sm.cli", "conformance", "documents", "--profile", "quick"]
 
-    python(*kit, "--json", "result.json", cwd=tmp_path, site=site)
+    expected = {"APPLY-2", "CRASH-1", "CRASH-4", "SNAP-1", "READ-4", "DET-1"}
+    python(*kit, "--json", "result.json", "--", *checks(*expected), cwd=tmp_path, site=site)
 
     clauses = json.loads((tmp_path / "result.json").read_text())["clauses"]
     passed = {one["clause"] for one in clauses if one["outcome"] == "passed"}
-    assert {"APPLY-2", "CRASH-1", "CRASH-4", "SNAP-1", "READ-4", "DET-1"} <= passed
+    assert expected <= passed
 
 
 @pytest.mark.slow

@@ -7,15 +7,15 @@ import importlib
 import inspect
 import json
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.effort import EFFORT
 from support.shell import Shell
-from support.variants import usually
+from support.variants import short_checks, usually
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -28,8 +28,6 @@ KEEPS_DATA = {
 }
 """The front pages show that data outlasts a run, and the guide's shell commands export its data."""
 TOOL_CACHES = {"__pycache__", ".hypothesis", ".pytest_cache"}
-LONG_CHECKS = ["crash_2", "crash_3", "crash_4", "read_4", "snap_4", "snap_5", "nodes", "its_twin"]
-"""The kit's searches for faults. Plugins always pass them; the pages' classes, in a longer run."""
 BANNED_WORDS = {
     r"behind|go(es)? on from": "before or after; in a log, this reads in either direction",
     r"(in|into|takes?|taken|taking|took) force": "takes effect, active",
@@ -96,7 +94,7 @@ def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
 def test_tests_of_a_page_pass(page: Path, tmp_path: Path) -> None:
     (tmp_path / "test_page.py").write_text(code_of(page))
     shell = Shell(tmp_path, Path(sys.executable).parent)
-    chosen = "" if EFFORT > 1 else f"-k 'not ({' or '.join(LONG_CHECKS)})'"
+    chosen = shlex.join(short_checks())
 
     # Readers have no pytest-asyncio: the extra `conformance` does not install it.
     output = shell.run(f"pytest -p no:asyncio -W error -rp {chosen} test_page.py")

@@ -7,6 +7,7 @@ import json
 import random
 import re
 import runpy
+import shlex
 import shutil
 import sqlite3
 import sys
@@ -18,6 +19,7 @@ from pathlib import Path
 import pytest
 from support.effort import EFFORT
 from support.shell import Shell
+from support.variants import checks
 
 from dengine_sm import CorruptionError, Entry, QueryError, SnapshotMetadata
 from dengine_sm.client import BlockingClient
@@ -223,14 +225,15 @@ def test_the_program_of_the_page_runs(shell):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_installed_plugin_passes_the_kit(shell):
-    # APPLY-5 takes as long as all other checks together, and a test above sends bad commands.
-    options = "--profile standard" if EFFORT > 1 else "--profile quick -- -k 'not apply_5'"
+    expected = {"APPLY-3", "CRASH-1", "SNAP-1", "SNAP-3", "SNAP-4", "READ-4", "READ-5"}
+    profile = "standard" if EFFORT > 1 else "quick"
+    options = shlex.join(["--profile", profile, "--", *checks(*expected)])
 
     shell.run(f"dengine-sm conformance search --json result.json {options}")
 
     clauses = json.loads((shell.directory / "result.json").read_text())["clauses"]
     passed = {one["clause"] for one in clauses if one["outcome"] == "passed"}
-    assert {"APPLY-3", "CRASH-1", "SNAP-1", "SNAP-3", "SNAP-4", "READ-4", "READ-5"} <= passed
+    assert expected <= passed
 
 
 @pytest.mark.slow

@@ -6,9 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from releases.costly import with_repeats
 from support.effort import EFFORT
 from support.postgres import skip_without_postgres
+from support.variants import with_repeats
 
 PROGRAMS = Path(__file__).with_name("programs")
 IMPORTED = PROGRAMS, PROGRAMS.with_name("data"), PROGRAMS.parents[1]

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 from dengine_sm.kv.memory import MemoryEngine
-from releases.costly import with_repeats
 from releases.data import read_6286cdb, read_d706cf8
 from releases.data.raffle import NewRaffle
 from releases.readers import archive_of
 from support import damage, disk
 from support.cli import cli
+from support.variants import with_repeats
 
 from dengine_sm import ManualClock, NodeBuilder, NodeConfig
 from dengine_sm._admin.recover import go_on, survey

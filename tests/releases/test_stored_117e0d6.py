@@ -1,11 +1,11 @@
 """What release 0.4.0 stored opens whole. The etcd plugin tests its shared log."""
 
 import pytest
-from releases.costly import with_repeats
 from releases.data.read_1602308 import unpack
 from releases.programs.urls import url_of
 from releases.readers import Reader, archive_of
 from support.postgres import skip_without_postgres
+from support.variants import with_repeats
 
 pytestmark = pytest.mark.slow
 

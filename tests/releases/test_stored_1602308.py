@@ -5,10 +5,10 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from releases.costly import with_repeats
 from releases.data.ranks import BOOKING, Ranks, Row
 from releases.data.read_1602308 import CASES, SMALL_SEGMENTS, assert_whole
 from support.cli import cli
+from support.variants import with_repeats
 
 from dengine_sm import ManualClock, UniqueViolation, connect
 

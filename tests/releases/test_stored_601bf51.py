@@ -1,9 +1,9 @@
 """What release 0.3.0 stored opens whole. The etcd plugin tests its shared log."""
 
 import pytest
-from releases.costly import with_repeats
 from releases.data.read_1602308 import unpack
 from releases.readers import Reader, archive_of
+from support.variants import with_repeats
 
 GO_ON = [
     "kv-sqlite-stopped",

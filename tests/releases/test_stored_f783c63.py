@@ -5,12 +5,12 @@ import re
 from pathlib import Path
 
 import pytest
-from releases.costly import with_repeats
 from releases.data.read_1602308 import unpack
 from releases.programs.urls import url_of
 from releases.readers import Reader, archive_of
 from support.cli import cli
 from support.postgres import skip_without_postgres
+from support.variants import with_repeats
 
 pytestmark = pytest.mark.slow
 

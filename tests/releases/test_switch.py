@@ -12,8 +12,8 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from releases.costly import with_repeats
 from releases.processes import Release
+from support.variants import with_repeats
 
 from dengine_sm import NodeBuilder
 from dengine_sm._base.clock import ManualClock

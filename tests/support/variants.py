@@ -4,6 +4,8 @@ from itertools import product
 
 import pytest
 
+from support.effort import EFFORT
+
 _EXHAUSTIVE = pytest.mark.exhaustive
 
 
@@ -17,3 +19,20 @@ def spread(*axes):
 def usually(values, *usual):
     """Return all values of one parameter. A usual run takes only those that are named."""
     return [pytest.param(one, marks=() if one in usual else _EXHAUSTIVE) for one in values]
+
+
+def with_repeats(values, repeats):
+    """Return all values of one parameter. A usual run leaves out the repeats."""
+    return usually(values, *(one for one in values if one not in repeats))
+
+
+def checks(*needed):
+    """Return pytest's arguments for a repeated run of the kit: usually, only some checks."""
+    names = " or ".join(one.lower().replace("-", "_") for one in needed)
+    return ["-k", names] if EFFORT == 1 else []
+
+
+def short_checks():
+    """Return such arguments for all checks but the kit's long searches for faults."""
+    names = "crash_2 or crash_3 or crash_4 or read_4 or snap_4 or snap_5 or nodes or its_twin"
+    return ["-k", f"not ({names})"] if EFFORT == 1 else []

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from dengine_sm_legacy.reports import Status, read_report, report_to_json
+from support.variants import checks
 
 from dengine_sm.errors import ConfigError, StorageError
 
@@ -63,7 +64,9 @@ def test_a_data_directory_of_the_release_opens_whole(root, backend, end):
 @pytest.mark.slow
 @pytest.mark.parametrize("project", ["shelf", "queue"])
 def test_a_scaffold_passes_its_own_tests(root, project):
-    output = python(root, "-m", "pytest", "-q", project, "--conformance-profile", "quick")
+    own_tests = "takes_the_oldest", "refuses_a_newer"
+    options = "--conformance-profile", "quick", *checks(*own_tests, "START-3", "APPLY-2", "SNAP-2")
+    output = python(root, "-m", "pytest", "-q", project, *options)
 
     assert " passed" in output
 
