@@ -21,7 +21,7 @@ PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS)
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-kernel test-slow test-python bytecode test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
+.PHONY: run test test-kernel test-slow test-python bytecode test-all test-latest test-lowest docs bench mutants types lint format lock upgrade proto clean
 
 # `make run BACKEND=lmdb` for another backend.
 run: $(INSTALLED)
@@ -36,22 +36,27 @@ KERNEL_TESTS := $(addprefix tests/,backup base log node storage) $(wildcard test
 test-kernel: $(INSTALLED)
 	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)
 
+# These tests wait more, for servers and timeouts.
+test-slow: WORKERS = $(shell $(PYTHON) -c 'import os; print(2 * (os.cpu_count() or 1))')
 test-slow: $(INSTALLED)
 	$(PYTEST) -m slow
 
 # The fast tests that depend most on the interpreter, for a look at another Python:
 # `make test-python PYTHON=python3.14 VENV=.venv-3.14`.
 test-python: $(INSTALLED)
-	$(PYTEST) -m 'not slow' tests/application tests/connect
+	$(PYTEST) -m 'not slow' tests/application tests/connect/test_connect.py \
+	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _doors)
 
 # Compiles what the tests import; otherwise every worker does, at the same time.
 bytecode: $(INSTALLED)
 	-$(BIN)/python -m pytest --collect-only >/dev/null
 
-lint: $(INSTALLED)
+types: $(INSTALLED)
+	$(BIN)/mypy
+
+lint: types
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy
 	PYTHONPATH=tests $(BIN)/lint-imports --no-cache
 
 format: $(INSTALLED)

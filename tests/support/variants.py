@@ -34,5 +34,5 @@ def checks(*needed):
 
 def short_checks():
     """Return such arguments for all checks but the kit's long searches for faults."""
-    names = "crash_2 or crash_3 or crash_4 or read_4 or snap_4 or snap_5 or nodes or its_twin"
+    names = "apply_4 apply_5 crash_ det_1 read_4 snap_4 snap_5 nodes its_twin".replace(" ", " or ")
     return ["-k", f"not ({names})"] if EFFORT == 1 else []
