@@ -36,8 +36,6 @@ KERNEL_TESTS := $(addprefix tests/,backup base log node storage) $(wildcard test
 test-kernel: $(INSTALLED)
 	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)
 
-# These tests wait more, for servers and timeouts.
-test-slow: WORKERS = $(shell $(PYTHON) -c 'import os; print(2 * (os.cpu_count() or 1))')
 test-slow: $(INSTALLED)
 	$(PYTEST) -m slow
 
