@@ -117,7 +117,7 @@ _LENIENT = (
     SupportsDestroy,
 )
 """A machine may use names such as `events` or `users` for methods of its own."""
-_DECLARED = methods_of(*_STRICT, *_LENIENT, _ScansWithoutMaxBytes)
+OPTIONAL_METHODS = methods_of(*_STRICT, *_LENIENT, _ScansWithoutMaxBytes)
 
 
 def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
@@ -133,7 +133,9 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
         is_strict = protocol in _STRICT or protocol in type(machine).__mro__
         for name in methods_of(protocol):
             if callable(method := attribute(machine, name)):
-                (broken if is_strict else ignored).extend(mismatches(_DECLARED[name], method))
+                (broken if is_strict else ignored).extend(
+                    mismatches(OPTIONAL_METHODS[name], method)
+                )
         # Without its evaluator, the bytes of clients would become log entries.
         for name in stubs_in(machine, protocol):
             (broken if protocol is SupportsEvaluation else ignored).append(f"{name}: {ONLY_A_STUB}")
@@ -174,7 +176,7 @@ class Capabilities(_SupportsRevisions):
 
         def optional(method: str) -> Any:
             found = attribute(machine, method)
-            fits = method not in _DECLARED or not mismatches(_DECLARED[method], found)
+            fits = method not in OPTIONAL_METHODS or not mismatches(OPTIONAL_METHODS[method], found)
             return found if fits and callable(found) and method not in stubs else None
 
         found = {method: optional(method) for method in inspect.get_annotations(cls)}
