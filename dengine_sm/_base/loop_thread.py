@@ -184,8 +184,7 @@ class LoopThread:
         running.acquire()
         call = _Call(work, running.release)
         try:
-            spent_s = 0.0 if began_s is None else time.monotonic() - began_s
-            limit_s = max(0.0, timeout_s - spent_s) + _GRACE_S if timeout_s else -1
+            limit_s = limit_of(timeout_s, began_s) if timeout_s else -1
             if self.call_soon(call.start) and not running.acquire(timeout=limit_s):
                 raise too_late(timeout_s, writes)
         except BaseException:  # also Ctrl-C
@@ -194,14 +193,20 @@ class LoopThread:
         return self._result(call)
 
     async def run_async(
-        self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, writes: bool = False
+        self,
+        work: Coroutine[Any, Any, T],
+        timeout_s: float | None = None,
+        writes: bool = False,
+        began_s: float | None = None,
     ) -> T:
         """Do the same without blocking the caller's event loop."""
         loop = asyncio.get_running_loop()
         in_time: asyncio.Future[bool] = loop.create_future()
         call = _Call(work, partial(self._after_turn, _answer, loop, in_time))
         self._after_turn(self._send, loop, (call, in_time))
-        timer = timeout_s and loop.call_later(timeout_s + _GRACE_S, settle, [in_time], False)
+        timer = timeout_s and loop.call_later(
+            limit_of(timeout_s, began_s), settle, [in_time], False
+        )
         try:
             if not await in_time:
                 raise too_late(timeout_s, writes)
@@ -233,6 +238,12 @@ class LoopThread:
             text = "the client was closed during the call; a write may or may not have happened"
             raise ClientError(text, code="CLOSED", outcome_known=False)
         return call.task.result()
+
+
+def limit_of(timeout_s: float, began_s: float | None = None) -> float:
+    """Return how long a caller waits from now, for a call that begins now or at `began_s`."""
+    spent_s = 0.0 if began_s is None else time.monotonic() - began_s
+    return max(0.0, timeout_s - spent_s) + _GRACE_S
 
 
 def _answer(callers: asyncio.AbstractEventLoop, futures: list[asyncio.Future[bool]]) -> None:

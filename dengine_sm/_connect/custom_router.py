@@ -3,32 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
+from collections.abc import Sequence
+from typing import cast
 
+from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._connect.command_queue import Call, CommandQueue, NoRetryError
 from dengine_sm._connect.command_socket import CommandClient
-from dengine_sm._connect.custom_batches import BatchQueue, Results, send_envelopes
+from dengine_sm._connect.custom_socket import OPENING, Outcomes, commit_here, send_envelopes
 from dengine_sm._connect.election import Happened
 from dengine_sm._connect.election_loop import ElectionLoop
-from dengine_sm._connect.fingerprint import FORMAT
-from dengine_sm._connect.router import Router, as_from_server, report_call
+from dengine_sm._connect.fingerprint import FORMAT, CodeFingerprint
+from dengine_sm._connect.router import Router, as_from_server, failure, report_call
 from dengine_sm._connect.start_failures import is_machines_own, not_deployed
 from dengine_sm.client import Client
 from dengine_sm.client._client import send_envelope
+from dengine_sm.client.watch import wait_for_other
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import (
     ClientError,
-    CommitLogError,
     DEngineError,
-    NotRunningError,
     ProposalOutcomeUnknown,
     QueryError,
     StorageFormatError,
-    UnsupportedError,
 )
-from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
-from dengine_sm.node._internal import core_of
-from dengine_sm.node._session import NoRetryError, SessionPool
+
+_WATCH_PAUSE_S = 0.1
 
 
 class CustomRouter(Router):
@@ -39,72 +39,86 @@ class CustomRouter(Router):
     ) -> None:
         super().__init__(client, election)
         self._same_commands_as, hosting = same_commands_as, self.hosting
-        self.sessions = SessionPool(self._propose, self.timeout_s, is_custom=True)
+        self.queue = CommandQueue(hosting, self.timeout_s)
+        self.asked_host: CodeFingerprint | None = None
+        """The other process to which the election has last let a query go."""
         self._has_own_log = hosting is not None and hosting.directory.has_own_log
-        self._to_node, self._to_host = BatchQueue(self._submit_all), BatchQueue(self._forward_all)
         path = "" if hosting is None else str(hosting.directory.command_socket)
         self._socket = CommandClient(path, self.timeout_s)
 
+    def start(self) -> None:
+        """Start as a `Router` does, and send what the queue gets."""
+        super().start()
+        self._sending = asyncio.create_task(self.queue.run(self._send))
+
     async def close(self) -> None:
-        """Close as a `Router` does, and disconnect."""
+        """Close as a `Router` does, and fail the commands that are left."""
+        self.queue.is_closing = True
         try:
             await super().close()
         finally:
+            await cancel_all([self._sending])
             self._socket.close()
 
-    async def execute_bytes(self, command: bytes) -> ApplyResult:
-        """Commit a command once."""
-        hosting = self.hosting
+    def _has_calls(self) -> bool:
+        return super()._has_calls() or not self.queue.is_idle
+
+    async def _send(self, calls: list[Call]) -> Outcomes:
+        """Make one attempt at a batch; each one may find another host."""
+        hosting, is_known = self.hosting, not calls[0].may_have_run
         if hosting is not None and not hosting.membership.has_commanded:
             hosting.note_command()
-        return await self.retry(partial(self._send, command), may_repeat=False)
+        node = self._route_commands(is_known)
+        # A connection to this process's own log cannot break, so it needs no session.
+        is_plain = node is not None and self._has_own_log and is_known
+        while not is_plain and (lacking := [c for c in calls if not self.queue.lend_session(c)]):
+            await self._open_sessions(node, len(lacking))
+            node = self._route_commands(is_known)
+        self.queue.confirm(calls)
+        commands = [call.command if is_plain else call.envelope() for call in calls]
+        return await self._commit(node, commands) if commands else []
 
-    async def _send(self, command: bytes, node: Node | None) -> ApplyResult:
-        if node is not None and self._has_own_log:  # no connection can break: it needs no session
-            try:
-                return await self._to_node.submit(command)
-            except DEngineError as exc:
-                raise as_from_server(exc, writes=True) from exc
-        try:
-            return await self.sessions.execute(partial(Envelope.of, command=command))
-        except ProposalOutcomeUnknown as exc:  # no session was opened, so nothing was sent
-            raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
+    async def _open_sessions(self, node: Node | None, count: int) -> None:
+        outcomes = await self._commit(node, [OPENING] * count)
+        for one in outcomes:
+            if isinstance(one, ApplyResult):
+                self.queue.add_session(int.from_bytes(one.value or b"", "big"))
+        if error := next((one for one in outcomes if isinstance(one, Exception)), None):
+            if isinstance(error, ProposalOutcomeUnknown) or not getattr(
+                error, "outcome_known", True
+            ):
+                raise ClientError(str(error), code="UNAVAILABLE") from error  # no command was sent
+            raise error
 
-    async def _propose(self, envelope: bytes) -> ApplyResult:
-        """Make one attempt for a session; each one may find another host."""
-        if self.hosting is None:
-            return await send_envelope(self.client, envelope)
-        if (node := self._route(is_known=False)) is None:
-            return await self._to_host.submit(envelope)
-        try:
-            return await core_of(node).propose_envelope(envelope)
-        except (NotRunningError, CommitLogError, UnsupportedError) as exc:
-            raise as_from_server(exc, writes=True) from exc
+    async def _commit(self, node: Node | None, commands: Sequence[bytes]) -> Outcomes:
+        if node is not None:
+            return await commit_here(node, commands)
+        if self.hosting is not None:
+            return await asyncio.to_thread(send_envelopes, self._socket, commands)
+        sending = [send_envelope(self.client, one) for one in commands]
+        return cast("Outcomes", await asyncio.gather(*sending, return_exceptions=True))
 
-    # The host may have changed while a batch has waited, so these two look again.
+    def _route_commands(self, is_known: bool) -> Node | None:
+        node = self._route(is_known)
+        if self.hosting and (host := self.hosting.own.host) and not self.is_understood_by(host):
+            raise not_deployed(self.hosting.own.code.modules[FORMAT], host.modules[FORMAT])
+        return node
 
-    async def _submit_all(self, commands: list[bytes]) -> Results:
-        if self.hosting is None or (node := self.hosting.node) is None:
-            raise NotRunningError("the node has stopped")
-        return await asyncio.gather(*map(node.submit, commands), return_exceptions=True)
-
-    async def _forward_all(self, envelopes: list[bytes]) -> Results:
-        self._route(is_known=False)
+    def is_understood_by(self, host: CodeFingerprint) -> bool:
+        """Tell whether a host knows this version's commands; any thread may ask."""
         # Only a process with `host=False` follows an older version; any other takes over.
-        if self.hosting and (host := self.hosting.own.host):
-            own = self.hosting.own.code
-            if host.version < own.version and host.modules[FORMAT] not in self._same_commands_as:
-                raise not_deployed(own.modules[FORMAT], host.modules[FORMAT])
-        return await asyncio.to_thread(send_envelopes, self._socket, envelopes)
+        is_older = self.hosting is not None and host.version < self.hosting.own.code.version
+        return not is_older or host.modules[FORMAT] in self._same_commands_as
 
-    async def query_bytes(self, query: bytes) -> bytes:
-        """Have the node answer a query."""
+    async def query(self, query: bytes, spent_s: float) -> bytes:
+        """Wait for a node, and have it answer a query that has used `spent_s` of its timeout."""
 
         async def ask(node: Node | None) -> bytes:
             if node is None:
                 if self.hosting is not None:
                     report_call(self.hosting, Happened.QUERY_FORWARDED)
                     self.hosting.report(Happened.HOST_ANSWERS)
+                    self.asked_host = self.hosting.own.host
                 return await self.client.query_bytes(query)
             try:
                 return await node.query_bytes(query)
@@ -113,7 +127,16 @@ class CustomRouter(Router):
             except DEngineError as exc:
                 raise as_from_server(exc, writes=False) from exc
 
-        return await self.retry(ask)
+        return await self.retry(ask, spent_s=spent_s)
+
+    async def wait_for_change(self, query: bytes, answer: bytes) -> None:
+        """Return when a query may have another answer, also in the hosting process."""
+        try:
+            await wait_for_other(self.client.servers, query, answer)
+        except ClientError:  # the next query waits for a node; one of 0.5.0 has no such stream
+            await asyncio.sleep(_WATCH_PAUSE_S)
+        if self._is_closing:
+            raise failure("the connection was closed", "CLOSED", is_known=True)
 
     def _route(self, is_known: bool) -> Node | None:
         election = self.election

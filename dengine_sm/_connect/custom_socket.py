@@ -1,106 +1,126 @@
-"""Sends the concurrent commands of a custom state machine together, so that they share a sync.
+"""The commands and queries of a custom state machine on the command socket.
 
-On the command socket of such a machine, a request is a CBOR array of envelopes. The answer has an
-item for each: `[is_refusal, index, outcome, value]`, or an error as `[code, is_known, text]`.
+A request with commands is a CBOR array of envelopes. The answer has an item for each:
+`[is_refusal, index, outcome, value]`, or an error as `[code, is_known, text]`. A query and its
+answer are sent as they are, and a `QueryError` is the outcome `REJECTED`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeAlias
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, TypeAlias, cast
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.loop_guard import settle
-from dengine_sm._connect.command_socket import Answer, CommandClient, CommandServer
-from dengine_sm.client._client import SERVICE
-from dengine_sm.client._servers import NOTHING_DONE
+from dengine_sm._connect.command_socket import MOST_BYTES, Answer, CommandClient, CommandServer
+from dengine_sm._connect.router import as_from_server
 from dengine_sm.contract import ApplyResult, Outcome
-from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
+from dengine_sm.errors import ClientError, ProposalOutcomeUnknown, QueryError
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._session_table import Refusal
-from dengine_sm.server._server import refusal_for
+from dengine_sm.server._http import brief_text
 
-Results: TypeAlias = Sequence[ApplyResult | BaseException]
+Outcomes: TypeAlias = Sequence[ApplyResult | Exception]
+"""One for each command. The error of an attempt is a `ClientError`, or has an unknown outcome."""
 
-_MAX_BYTES = 1 << 20
-
-
-class BatchQueue:
-    """Has one batch under way; the commands that arrive meanwhile form the next one.
-
-    Threads arrive one by one. Without this wait, each few of them would get a sync of their own.
-
-    Args:
-        send: returns a result or an error for each command, or raises for all of them.
-    """
-
-    def __init__(self, send: Callable[[list[bytes]], Awaitable[Results]]) -> None:
-        self._send = send
-        self._waiting = deque[tuple[bytes, asyncio.Future[ApplyResult]]]()
-        self._sending: asyncio.Task[None] | None = None
-
-    def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
-        """Queue a command; it is not sent if the future is cancelled before its turn."""
-        caller = asyncio.get_running_loop().create_future()
-        self._waiting.append((command, caller))
-        if self._sending is None or self._sending.done():
-            self._sending = asyncio.create_task(self._run())
-        return caller
-
-    async def _run(self) -> None:
-        while batch := self._next_batch():
-            try:
-                results = await self._send([*batch.values()])
-            except Exception as exc:
-                results = [exc] * len(batch)
-            for caller, result in zip(batch, results, strict=True):
-                settle([caller], result)
-
-    def _next_batch(self) -> dict[asyncio.Future[ApplyResult], bytes]:
-        batch, size_bytes = {}, 0
-        while self._waiting and size_bytes < _MAX_BYTES:
-            command, caller = self._waiting.popleft()
-            if not caller.done():
-                batch[caller] = command
-                size_bytes += len(command)
-        return batch
+OPENING = Envelope.of(0, 0)
+_OUTCOMES = {one.value: one for one in Outcome}
 
 
-def send_envelopes(socket: CommandClient, envelopes: list[bytes]) -> Results:
+async def commit_here(node: Node, commands: Sequence[bytes]) -> Outcomes:
+    """Make one attempt to commit commands or envelopes in this process."""
+    core = core_of(node)
+    # An envelope without a command manages the sessions, and the first one needs a roll call.
+    if type(commands[0]) is Envelope and not (
+        core.manager.sessions.is_used and min(map(len, commands)) > len(OPENING)
+    ):
+        results = await asyncio.gather(
+            *map(core.propose_envelope, commands), return_exceptions=True
+        )
+        return [one if isinstance(one, ApplyResult) else _as_sent(one) for one in results]
+    try:
+        parts = cast("Proposer", core.entrance()).submit_many(commands)
+    except Exception as exc:
+        return [_as_sent(exc)] * len(commands)
+    outcomes: list[ApplyResult | Exception] = []
+    for count, future in parts:
+        try:
+            outcomes += await future
+        except Exception as exc:
+            outcomes += [_as_sent(exc)] * count
+    return outcomes
+
+
+def _as_sent(error: BaseException) -> ClientError:
+    cause = error if isinstance(error, Exception) else ProposalOutcomeUnknown("the node stopped")
+    sent = as_from_server(cause, writes=True)
+    sent.__cause__ = cause
+    return sent
+
+
+def send_envelopes(socket: CommandClient, envelopes: Sequence[bytes]) -> Outcomes:
     """Make one attempt to commit envelopes in the hosting process; this blocks."""
-    answer = socket.send(encode([bytes(one) for one in envelopes]))
+    try:
+        answer = socket.send(encode([*map(bytes, envelopes)]))
+    except ProposalOutcomeUnknown as exc:
+        return [exc] * len(envelopes)
     if answer is None:
-        raise ClientError("the hosting process does not take commands", code="UNAVAILABLE")
-    return [_unpacked(one) for one in decode(answer.value or b"")]
+        refusal = ClientError("the hosting process does not take commands", code="UNAVAILABLE")
+        return [refusal] * len(envelopes)
+    return [*map(_unpacked, decode(answer.value or b""))]
 
 
-class EnvelopeServer(CommandServer):
-    """The host's end of `send_envelopes`."""
+def send_query(socket: CommandClient, query: bytes) -> bytes | QueryError | None:
+    """Ask the hosting process; this blocks. None stands for any other error."""
+    with suppress(ProposalOutcomeUnknown):
+        if (result := socket.send(query, is_query=True)) is not None:
+            value = result.value or b""
+            return value if result.succeeded else QueryError(value.decode())
+    return None
+
+
+class CustomServer(CommandServer):
+    """The host's end of `send_envelopes` and `send_query`."""
 
     def _run(self, command: bytes) -> None:
-        proposals = map(core_of(self._node).propose_envelope, decode(command))
-        self._running = asyncio.gather(*proposals, return_exceptions=True)
-        self._running.add_done_callback(
-            lambda done: self._write(Answer.APPLIED, encode([*map(_packed, done.result())]))
-        )
+        self._running = asyncio.create_task(self._commit([*map(Envelope, decode(command))]))
+
+    async def _commit(self, envelopes: list[Envelope]) -> None:
+        outcomes = await commit_here(self._node, envelopes)
+        self._write(Answer.APPLIED, encode([*map(_packed, outcomes)]))
+
+    def _ask(self, query: bytes) -> None:
+        loop = asyncio.get_running_loop()
+
+        def reply(outcome: object) -> None:
+            with suppress(RuntimeError):  # the event loop is closed
+                loop.call_soon_threadsafe(self._answer, outcome)
+
+        core_of(self._node).reads.begin_query(query, reply)
+
+    def _answer(self, outcome: object) -> None:
+        if isinstance(outcome, bytes) and len(outcome) < MOST_BYTES:
+            self._write(Answer.APPLIED, outcome)
+        elif isinstance(outcome, QueryError):
+            self._write(Answer.REJECTED, brief_text(outcome).encode())
+        else:  # the caller repeats it over gRPC, which has the errors' codes
+            self._write(Answer.NOT_RUN)
 
 
-def _packed(result: ApplyResult | BaseException) -> list[Any]:
+def _packed(result: ApplyResult | Exception) -> list[Any]:
     if isinstance(result, ApplyResult):
         value = None if result.value is None else bytes(result.value)
         return [isinstance(result, Refusal), result.index, result.outcome.value, value]
-    error = result if isinstance(result, Exception) else ProposalOutcomeUnknown("the node stopped")
-    status = refusal_for(SERVICE, error).status
-    return [status.name, status in NOTHING_DONE, str(error).encode(errors="replace")]
+    assert isinstance(result, ClientError)
+    return [result.code, result.outcome_known, str(result).encode(errors="replace")]
 
 
 def _unpacked(item: list[Any]) -> ApplyResult | Exception:
-    match item:
-        case [code, True, text]:
-            return ClientError(text.decode(), code=code)
-        case [_, False, text]:
-            return ProposalOutcomeUnknown(text.decode())
+    if len(item) == 3:
+        return ClientError(item[2].decode(), code=item[0], outcome_known=item[1])
     is_refusal, index, outcome, value = item
-    return (Refusal if is_refusal else ApplyResult)(index, Outcome(outcome), value)
+    return (Refusal if is_refusal else ApplyResult)(index, _OUTCOMES[outcome], value)

@@ -15,6 +15,7 @@ from dengine_sm.errors import ClientError, RevisionError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event, KeyValue
 from dengine_sm.kv._state import end_of_prefix
+from dengine_sm.rpc import ClientCall
 
 T = TypeVar("T")
 
@@ -55,7 +56,6 @@ def watch_query(
     servers: Servers, query: bytes, decode: Callable[[node_pb.CommandResult], T]
 ) -> Changes[T]:
     """Yield the results of an encoded query; see `Client.watch_query`."""
-    request = node_pb.WatchQueryRequest(query=query).SerializeToString()
     last: node_pb.CommandResult | None = None
 
     async def follow() -> AsyncGenerator[T]:
@@ -64,10 +64,7 @@ def watch_query(
         while True:
             try:
                 async with AsyncExitStack() as stack:
-                    call = await servers.stream(_WATCH_QUERY, stack)
-                    await call.send(request)
-                    call.end()
-                    async for message in call:
+                    async for message in await _begin_query(servers, query, stack):
                         result = node_pb.CommandResult.FromString(message)
                         if result != last:  # each stream begins with the present one
                             last = result
@@ -82,6 +79,22 @@ def watch_query(
                 await pause_after(exc, backoff)
 
     return Changes(follow)
+
+
+async def wait_for_other(servers: Servers, query: bytes, answer: bytes) -> None:
+    """Return when a custom machine no longer gives an answer; raise if the stream breaks."""
+    async with AsyncExitStack() as stack:
+        async for message in await _begin_query(servers, query, stack):
+            result = node_pb.CommandResult.FromString(message)
+            if result.outcome != node_pb.OUTCOME_APPLIED or result.value != answer:
+                return
+
+
+async def _begin_query(servers: Servers, query: bytes, stack: AsyncExitStack) -> ClientCall:
+    call = await servers.stream(_WATCH_QUERY, stack)
+    await call.send(node_pb.WatchQueryRequest(query=query).SerializeToString())
+    call.end()
+    return call
 
 
 def watch(

@@ -105,10 +105,20 @@ class Proposer:
         """Commit commands in order; see `Node.propose_many`."""
         if {*map(type, commands)} - {bytes}:
             raise not_bytes(next(one for one in commands if type(one) is not bytes))
+        futures = [future for _, future in self.submit_many(commands)]
+        if len(futures) == 1:
+            return await futures[0]
+        return [result for part in await all_or_unknown(futures) for result in part]
+
+    def submit_many(
+        self, commands: Sequence[bytes]
+    ) -> list[tuple[int, asyncio.Future[Sequence[ApplyResult]]]]:
+        """Commit commands or envelopes in order; return the size and future of each append."""
         if self._refusal is None:
             require_loop(self._loop)
+        self._has_envelopes = self._has_envelopes or Envelope in map(type, commands)
         queue = self.queues[sum(map(len, commands)) > _LARGE_BYTES]
-        futures = []
+        parts = []
         start = 0
         while start < len(commands):
             batch = queue.newest or self._begin_batch(queue)
@@ -121,13 +131,11 @@ class Proposer:
                     break
                 stop += 1
             if stop > start:
-                futures.append(batch.add_many(commands[start:stop]))
+                parts.append((stop - start, batch.add_many(commands[start:stop])))
                 start = stop
-            if start < len(commands):
+            if start < len(commands) or len(batch.commands) >= MAX_BATCH_COMMANDS:
                 queue.newest = None
-        if len(futures) == 1:
-            return await futures[0]
-        return [result for part in await all_or_unknown(futures) for result in part]
+        return parts
 
     def _begin_batch(self, queue: _Queue) -> Batch:
         if self._refusal is not None:

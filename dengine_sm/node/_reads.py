@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from typing import TypeVar, cast
 
@@ -16,6 +16,8 @@ from dengine_sm._base.loop_guard import require_loop, running_loop, settle
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._simple import begin_query, has_thread
+from dengine_sm._simple.thread import Reply
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import (
     ContractViolationError,
@@ -102,6 +104,7 @@ class Reads:
         self._loop = running_loop()
         self._bound: set[str] = set()
         """The kinds of read that were seen to work only on the event loop."""
+        self._answering: set[asyncio.Task[None]] = set()
 
     def close(self) -> None:
         """End the threads of queries; one that is still running is left to itself."""
@@ -173,6 +176,64 @@ class Reads:
             return bytes(answer)
 
         return await self.run(consistency, read, is_query=True)
+
+    def begin_query(self, query: bytes, reply: Reply) -> None:
+        """Begin a linearizable `query_bytes` from any thread; `reply` gets the answer or an error.
+
+        The query of a machine with a thread of its own goes straight there, and so does its answer.
+        """
+        try:
+            can = self._running()
+            if has_thread(can.handle_query) and self.is_current():
+                self._hand_over(query, reply, can)
+            else:
+                self._in_loop(self._begin_when_current, query, reply, can)
+        except (NotRunningError, CorruptionError) as exc:
+            reply(exc)
+
+    def _begin_when_current(self, query: bytes, reply: Reply, can: Capabilities) -> None:
+        def after(barrier: asyncio.Future[None]) -> None:
+            try:
+                barrier.result()
+                self._hand_over(query, reply, self._running())
+            except Exception as exc:
+                reply(exc)
+
+        try:
+            if has_thread(can.handle_query) and (barrier := self.next_barrier()):
+                barrier.add_done_callback(after)
+            else:
+                self._answer_later(query, reply, can)
+        except NotRunningError as exc:
+            reply(exc)
+
+    def _hand_over(self, query: bytes, reply: Reply, can: Capabilities) -> None:
+        def checked(outcome: object) -> None:
+            if isinstance(outcome, CorruptionError):
+                self._in_loop(self._answer_later, query, reply, can, outcome)
+            else:
+                reply(outcome)
+
+        begin_query(can.handle_query, query, checked)
+
+    def _answer_later(
+        self, query: bytes, reply: Reply, can: Capabilities, damage: CorruptionError | None = None
+    ) -> None:
+        async def answer() -> None:
+            try:
+                if damage is not None:
+                    await self._applier.repair(damage, can.machine)
+                reply(await self.query_bytes(ReadConsistency.LINEARIZABLE, query))
+            except Exception as exc:
+                reply(exc)
+
+        self._answering.add(task := asyncio.create_task(answer()))
+        task.add_done_callback(self._answering.discard)
+
+    def _in_loop(self, function: Callable[..., None], *args: object) -> None:
+        assert self._loop is not None
+        with suppress(RuntimeError):  # it is closed, and its owner has ended the calls
+            self._loop.call_soon_threadsafe(function, *args, context=Context())
 
     async def run(
         self,

@@ -36,6 +36,7 @@ from dengine_sm.kv import (
 from dengine_sm.kv._commands import plain_puts
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import Call, RpcError, Status, WebHandler, client_host
 from dengine_sm.rpc._web import client_certificate
 from dengine_sm.server._http import ASKS_FOR_LOGIN
@@ -337,6 +338,8 @@ class Access:
     def _check_rights(self, login: Login, path: str, request: Any) -> Awaitable[None] | None:
         if ROOT in login.user.roles:
             return None
+        if path.endswith("/WatchQuery") and core_of(self._node).traits.is_versioned_by_node:
+            path = path.replace("WatchQuery", "Query")  # its bytes may look like a `Machine`'s call
         leased = _require(login, _NEEDED[path](request) if path in _NEEDED else [_ROOT])
         return self._check_leased(login, leased) if leased else None
 

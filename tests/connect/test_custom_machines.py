@@ -102,24 +102,25 @@ async def test_concurrent_async_callers_of_two_workers_commit_once_each(where):
 
 
 def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, opened):
-    release, chunks = threading.Event(), []
+    entered, release, chunks = threading.Event(), threading.Event(), []
 
     class Slow(Sum):
         def apply(self, command):
             if command == b"add 1":
-                release.wait()
+                entered.set()
+                release.wait(30)
             return super().apply(command)
 
     one = opened(Slow, data)
     core_of(hosting(one).node).applier.on_applied = lambda block: chunks.append(len(block))
     with ThreadPoolExecutor(10) as pool:
-        for calls in range(1, 11):
+        for calls in range(10):
             pool.submit(one.execute, b"add 1")
-            until(lambda calls=calls: one._opener.dispatcher().router._calls == calls)
+            entered.wait()
+            until(lambda calls=calls: len(one._opener.dispatcher().router.queue._waiting) == calls)
         release.set()
 
-    assert sum(chunks) == 10
-    assert len(chunks) <= 2
+    assert chunks == [1, 9]
 
 
 @pytest.mark.parametrize(("machine", "backend"), [("sum", "file"), ("SUM", "sum"), (Sum, "sum")])
@@ -153,9 +154,8 @@ def test_refuses_by_name_what_only_a_machine_has(data):
         with pytest.raises(ConfigError, match=f"{name}: only for a Machine"):
             connect(Sum, data, **{name: value})
     for one in (connect(Sum, data), connect_async(Sum, data)):
-        for name in ("once", "watch"):
-            with pytest.raises(UnsupportedError, match=f"{name}: only for a Machine"):
-                getattr(one, name)("a")
+        with pytest.raises(UnsupportedError, match="once: only for a Machine"):
+            one.once("a")
         with pytest.raises(ConfigError, match="sandbox: only for a Machine"), sandbox(one):
             pass
     assert not data.exists()

@@ -1,0 +1,335 @@
+"""The queue, the direct queries and the watches of a custom machine, also under faults."""
+
+import asyncio
+import gc
+import os
+import random
+import subprocess
+import sys
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+from connect.hosts import hosting
+from connect.test_custom_machines import data as data
+from connect.test_custom_machines import opened as opened
+from connect.test_custom_machines import where as where
+from connect.test_urls import url as url
+from support.polling import skip_time, until, until_async
+from support.sums import Sum
+
+from dengine_sm import ClientError, CorruptionError, QueryError, connect, connect_async
+from dengine_sm._connect.command_socket import CommandServer
+from dengine_sm._connect.custom_socket import CustomServer
+from dengine_sm.errors import UnsupportedError
+from dengine_sm.node._internal import core_of
+from dengine_sm.server._calls import Calls
+
+
+@pytest.fixture
+def gated():
+    """A machine whose call `wait` blocks its thread until `gate` is set."""
+
+    class Gated(Sum):
+        entered, gate, queries = threading.Event(), threading.Event(), []
+
+        def apply(self, command):
+            self.hold(command)
+            return super().apply(command)
+
+        def query(self, query):
+            type(self).queries.append(query)
+            self.hold(query)
+            return super().query(b"total" if query == b"wait" else query)
+
+        def hold(self, call):
+            if call == b"wait":
+                self.entered.set()
+                self.gate.wait(60)
+
+    yield Gated
+    Gated.gate.set()
+
+
+def queue_of(connection):
+    return connection._opener.dispatcher().router.queue
+
+
+@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+async def test_a_call_that_ends_in_the_queue_is_never_sent(data, gated, caller):
+    async with connect_async(gated, data) as first, connect_async(gated, data) as second:
+        one = [first, second][caller]
+        sent = asyncio.create_task(one.execute(b"wait"))
+        await until_async(gated.entered.is_set)
+        cancelled, late = (asyncio.create_task(one.execute(b"add 1")) for _ in range(2))
+        await asyncio.sleep(0)
+
+        cancelled.cancel()
+        skip_time(31)
+        errors = await asyncio.gather(sent, late, return_exceptions=True)
+        gated.gate.set()
+
+        assert [(one.code, one.outcome_known) for one in errors] == [
+            ("DEADLINE_EXCEEDED", False),
+            ("DEADLINE_EXCEEDED", True),
+        ]
+        assert not queue_of(one)._waiting
+        assert await one.execute(b"add 10") == b"10"
+
+
+@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize("call", ["execute", "query"])
+def test_a_blocking_call_times_out(data, gated, opened, monkeypatch, caller, call):
+    monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 0)
+    one = [opened(gated, data, timeout_s=0.1) for _ in range(2)][caller]
+
+    def succeeds():
+        with suppress(ClientError):
+            return one.execute(b"add 0") == one.query(b"total")
+
+    until(succeeds)
+    with pytest.raises(ClientError, match=r"no result within 0\.1 s") as raised:
+        getattr(one, call)(b"wait")
+    gated.gate.set()
+
+    assert (raised.value.code, raised.value.outcome_known) == ("DEADLINE_EXCEEDED", call == "query")
+    assert until(succeeds)
+
+
+async def test_each_async_call_has_its_own_deadline(data, gated):
+    async with connect_async(gated, data) as one:
+        early = asyncio.create_task(one.query(b"wait"))
+        await until_async(gated.entered.is_set)
+        skip_time(20)
+        late = asyncio.create_task(one.execute(b"add 1"))
+        await asyncio.sleep(0)
+
+        skip_time(11)
+        await asyncio.wait([early])
+        gated.gate.set()
+
+        assert (type(early.exception()), await late) == (ClientError, b"1")
+
+
+def test_a_connection_keeps_no_event_loop_alive(data):
+    async def call():
+        await one.execute(b"add 1")
+        await one.query(b"total")
+        return weakref.ref(asyncio.get_running_loop())
+
+    one = connect_async(Sum, data)
+    loops = [asyncio.run(call()) for _ in range(3)]
+    asyncio.run(one.execute(b"add 1"))
+    gc.collect()
+
+    assert [loop() for loop in loops] == [None] * 3
+    asyncio.run(one.close())
+
+
+async def test_concurrent_commands_keep_their_order_and_share_appends(where):
+    async with connect_async(Sum, where) as first, connect_async(Sum, where) as second:
+        chunks = []
+        core_of(hosting(first).node).applier.on_applied = chunks.append
+        for base, one in ((0, first), (1500, second)):
+            totals = await asyncio.gather(*(one.execute(b"add 1") for _ in range(1500)))
+
+            assert [*map(int, totals)] == [*range(base + 1, base + 1501)]
+        assert len(chunks) < 600
+
+
+def test_queries_pass_neither_the_router_nor_grpc(where, opened, monkeypatch):
+    workers = [opened(Sum, where), opened(Sum, where)]
+    workers[1].query(b"total")
+    for one in workers:
+        monkeypatch.setattr(one._opener.dispatcher().router, "query", None)
+
+    for total, one in enumerate(workers, 1):
+        one.execute(b"add 1")
+        assert [each.query(b"total") for each in workers] == [b"%d" % total] * 2
+        with pytest.raises(QueryError, match="KeyError: b'what'"):
+            one.query(b"what")
+
+
+@pytest.mark.slow
+def test_a_query_sees_the_command_of_another_host(url, opened, monkeypatch, tmp_path):
+    writer = opened(Sum, url)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "another host"))
+    readers = [opened(Sum, url), opened(Sum, url)]
+
+    for number in range(20):
+        assert writer.execute(b"add 1") == readers[number % 2].query(b"total")
+
+
+@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, opened, caller):
+    class Damaged(Sum):
+        def query(self, query):
+            if self is damaged:
+                raise CorruptionError("a bad page")
+            return super().query(query)
+
+    damaged, workers = None, [opened(Damaged, data), opened(Damaged, data)]
+    assert workers[caller].execute(b"add 3") == workers[caller].query(b"total")
+    damaged = core_of(hosting(workers[0]).node).manager.machine
+
+    assert workers[caller].query(b"total") == b"3"
+
+
+def test_expired_sessions_are_replaced_at_once(data, opened):
+    _, one = opened(Sum, data), opened(Sum, data)
+    one.execute(b"add 1")
+    for session_id in range(1, 500):  # the node has never heard of them
+        queue_of(one).add_session(session_id)
+
+    assert one.execute(b"add 1") == b"2"
+    assert len(queue_of(one)._idle_sessions) == 1
+
+
+@pytest.mark.slow
+def test_a_command_that_the_log_refuses_fails_alone(url, opened):
+    one = opened(Sum, url)
+    size = core_of(hosting(one).node).log.max_append_bytes + 1
+    with ThreadPoolExecutor() as pool:
+        refused = pool.submit(one.execute, b"echo " + bytes(size))
+        until(lambda: queue_of(one)._pausing)
+
+        assert [one.execute(b"add 1") for _ in range(3)] == [b"1", b"2", b"3"]
+        one.close()
+
+    assert refused.exception().outcome_known
+
+
+@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize(("call", "expected"), [("execute", None), ("query", b"0")])
+def test_closing_lets_a_call_finish(data, gated, opened, caller, call, expected):
+    one = [opened(gated, data) for _ in range(2)][caller]
+    assert one.execute(b"add 0") == one.query(b"total")
+    with ThreadPoolExecutor() as pool:
+        result = pool.submit(getattr(one, call), b"wait")
+        gated.entered.wait()
+        pool.submit(one.close)
+        until(lambda: one._opener._closing)
+        gated.gate.set()
+
+    assert result.result() == expected
+
+
+@pytest.mark.parametrize("watcher", [0, 1], ids=["host", "standby"])
+def test_a_watch_yields_each_new_answer_and_outlasts_a_takeover(where, gated, opened, watcher):
+    workers = [opened(gated, where), opened(gated, where)]
+    writer, answers = workers[1 - watcher], workers[watcher].watch(b"total")
+    assert next(answers) == b"0"
+    pool = ThreadPoolExecutor()
+    changed = pool.submit(next, answers)
+    pool.shutdown(wait=False)  # a failure closes the connection, which ends the watch
+    until(lambda: gated.queries.count(b"total") >= 3)  # the third one is the node's
+    writer.execute(b"add 0")
+    until(lambda: gated.queries.count(b"total") >= 4)
+    writer.close()
+    writer.execute(b"add 5")
+
+    assert changed.result() == b"5"
+    writer.execute(b"add 1")
+    writer.execute(b"add 1")
+    assert next(answers) == b"7"
+
+
+async def test_an_async_watch_ends_with_an_error_or_a_close(data):
+    class Limited(Sum):
+        def query(self, query):
+            return b"%d" % (1 // (1 - self.total)) if query == b"limited" else b""
+
+    async with connect_async(Limited, data) as one:
+        limited, constant = one.watch(b"limited"), one.watch(b"constant")
+        assert [await anext(limited), await anext(constant)] == [b"1", b""]
+        waiting = [asyncio.create_task(anext(each)) for each in (limited, constant)]
+
+        await one.execute(b"add 1")
+
+        with pytest.raises(QueryError, match="ZeroDivisionError"):
+            await waiting[0]
+    with pytest.raises(ClientError, match="closed"):
+        await waiting[1]
+    assert not one._opener.stays_open()
+
+
+def test_a_host_without_direct_queries_or_watches_still_serves(data, opened, monkeypatch):
+    async def refuse(*args):
+        raise UnsupportedError("'Sum' is no Machine")
+
+    monkeypatch.setattr(CustomServer, "_ask", CommandServer._ask)  # as in 0.5.0
+    monkeypatch.setattr(Calls, "_watch_custom", refuse)
+    host, answers = opened(Sum, data), opened(Sum, data).watch(b"total")
+    assert next(answers) == b"0"
+    with ThreadPoolExecutor() as pool:
+        changed = pool.submit(next, answers)
+        host.execute(b"add 2")
+
+    assert changed.result() == b"2"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("place", "may_host"), [("data", False), ("data", None), ("url", None)])
+async def test_calls_are_linearizable_through_kills_and_cancellations(request, place, may_host):
+    """Each command adds 1, so a total names the place of its call among all."""
+    where = request.getfixturevalue(place)
+    draws, acknowledged, seen, cancelled = random.Random(64), [], [0], [0]
+
+    def start_host():
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+        command = [sys.executable, "-m", "support.sums", where]
+        child = subprocess.Popen(
+            command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        stack.enter_context(child)
+        stack.callback(child.kill)
+        return child
+
+    def note(least, answer, is_command):
+        assert int(answer) >= least + is_command
+        with lock:
+            seen[0] = max(seen[0], int(answer))
+        if is_command:
+            acknowledged.append(int(answer))
+
+    def block():
+        while not done.is_set():
+            note(seen[0], blocking.execute(b"add 1"), True)
+            note(seen[0], blocking.query(b"total"), False)
+
+    async def call():
+        while not done.is_set():
+            is_command, least = draws.random() < 0.7, seen[0]
+            task = asyncio.create_task(one.execute(b"add 1") if is_command else one.query(b"total"))
+            if draws.random() < 0.1:
+                await asyncio.sleep(draws.random() / 1000)
+                if task.cancel():
+                    cancelled[0] += is_command
+                    continue
+            note(least, await task, is_command)
+
+    done, lock = threading.Event(), threading.Lock()
+    with ExitStack() as stack:
+        host = start_host()
+        assert host.stdout.readline() == b"hosting\n"
+        options = {"host": may_host, "timeout_s": 120}
+        blocking = stack.enter_context(connect(Sum, where, **options))
+        async with connect_async(Sum, where, **options) as one:
+            callers = [asyncio.to_thread(block), asyncio.to_thread(block)]
+            calling = asyncio.gather(*callers, *(call() for _ in range(40)))
+            try:
+                for _ in range(2):
+                    least = len(acknowledged) + 300
+                    await until_async(lambda n=least: len(acknowledged) > n or calling.done())
+                    host.kill()
+                    if may_host is False:  # otherwise one of the two connections takes over
+                        host = start_host()
+            finally:
+                done.set()
+            await calling
+            total = int(await one.execute(b"add 0"))
+
+    assert len(set(acknowledged)) == len(acknowledged)
+    assert len(acknowledged) <= total <= len(acknowledged) + cancelled[0]
