@@ -45,7 +45,9 @@ def _own(stack: ExitStack, process: subprocess.Popen[bytes]) -> subprocess.Popen
     return process
 
 
-def _etcd(stack: ExitStack, directory: Path, port: int = _PORT, size: int = 3) -> dict[str, Any]:
+def start_etcd(
+    stack: ExitStack, directory: Path, port: int = _PORT, size: int = 3
+) -> dict[str, Any]:
     members = LocalCluster(directory / f"etcd-{port}", port, size)
     for process, _ in members.start():
         _own(stack, process)
@@ -72,7 +74,7 @@ def _postgres(stack: ExitStack, directory: Path) -> dict[str, Any]:
 
 
 _LOGS: dict[str, tuple[str, Callable[[ExitStack, Path], dict[str, Any]]]] = {
-    "etcd": ("2 of 3 synced", _etcd),
+    "etcd": ("2 of 3 synced", start_etcd),
     "postgres": ("2 synced copies", _postgres),
     "nats": ("2 of 3 synced", _nats),
 }
@@ -130,7 +132,7 @@ def _start(stack: ExitStack, directory: Path, log: str) -> tuple[str, str, str]:
         copies, start = _LOGS[log]
         ours = _nodes(stack, directory, LogSection(log, start(stack, directory)), 3)
     (peers := directory / f"peers-{log}").mkdir()
-    members = _etcd(stack, peers, _PORT + 40, len(ours.split(",")))
+    members = start_etcd(stack, peers, _PORT + 40, len(ours.split(",")))
     return copies, ours, ",".join(members["endpoints"])
 
 

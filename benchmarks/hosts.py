@@ -27,9 +27,8 @@ from pathlib import Path
 
 from dengine_sm_postgres._local import LocalServer
 
-from benchmarks.measure import ROUNDS, Program, command_line, compare
+from benchmarks.measure import ROUNDS, Program, ask, command_line, compare, process
 from benchmarks.orm import OrmStore, Shop, ShopStore
-from benchmarks.replicas import ask, process
 from dengine_sm import connect
 
 ROUND_TRIPS_MS, ROUND_S = (2, 20), 2.0

@@ -5,12 +5,14 @@ from __future__ import annotations
 import argparse
 import gc
 import multiprocessing
+import os
 import statistics
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
+from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +62,34 @@ def in_new_process(function: Callable[..., Any], *arguments: object) -> Any:
     """Return the result of a call, which inherits no memory and no connection."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         return pool.submit(function, *arguments).result()
+
+
+def _main_of(cache: Path, serve: Callable[..., None], *arguments: object) -> None:
+    os.environ["DENGINE_SM_CACHE_DIR"] = str(cache)
+    serve(*arguments)
+
+
+@contextmanager
+def process(cache: Path, serve: Callable[..., None], *arguments: object) -> Iterator[Pipe]:
+    """Yield a pipe to a new process, once that has connected."""
+    context = multiprocessing.get_context("spawn")
+    ours, theirs = context.Pipe()
+    child = context.Process(target=_main_of, args=(cache, serve, theirs, *arguments))
+    child.start()
+    theirs.close()
+    ours.recv()
+    try:
+        yield ours
+    finally:
+        ours.send(None)
+        child.join()
+
+
+def ask(pipes: Sequence[Pipe], requests: Sequence[object]) -> float:
+    """Send each process its request, and return the sum of their rates."""
+    for pipe, request in zip(pipes, requests, strict=True):
+        pipe.send(request)
+    return float(sum(pipe.recv() for pipe in pipes))
 
 
 @contextmanager

@@ -11,12 +11,11 @@ programs.
 from __future__ import annotations
 
 import argparse
-import multiprocessing
 import os
 import random
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
@@ -26,7 +25,7 @@ from urllib.parse import urlsplit
 
 from dengine_sm_postgres._local import LocalServer
 
-from benchmarks.measure import command_line, compare
+from benchmarks.measure import ask, command_line, compare, process
 from benchmarks.orm import OrmStore, Shop, ShopStore, fill
 from dengine_sm import connect
 
@@ -66,34 +65,6 @@ def _serve_worker(pipe: Pipe, url: str, orders: int, round_s: float) -> None:
         pipe.send(None)
         while kind := pipe.recv():
             pipe.send(_rate(calls[kind], orders, round_s))
-
-
-def _main_of(cache: Path, serve: Callable[..., None], *arguments: object) -> None:
-    os.environ["DENGINE_SM_CACHE_DIR"] = str(cache)
-    serve(*arguments)
-
-
-@contextmanager
-def process(cache: Path, serve: Callable[..., None], *arguments: object) -> Iterator[Pipe]:
-    """Yield a pipe to a new process, once that has connected."""
-    context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    child = context.Process(target=_main_of, args=(cache, serve, theirs, *arguments))
-    child.start()
-    theirs.close()
-    ours.recv()
-    try:
-        yield ours
-    finally:
-        ours.send(None)
-        child.join()
-
-
-def ask(pipes: Sequence[Pipe], requests: Sequence[object]) -> float:
-    """Send each process its request, and return the sum of their rates."""
-    for pipe, request in zip(pipes, requests, strict=True):
-        pipe.send(request)
-    return float(sum(pipe.recv() for pipe in pipes))
 
 
 def _compare_calls(root: Path, url: str, orders: int, round_s: float) -> None:

@@ -20,8 +20,8 @@ from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
 from typing import Any
 
-from benchmarks.measure import ROUNDS, command_line, compare
-from benchmarks.replicas import postgres, process
+from benchmarks.measure import ROUNDS, command_line, compare, process
+from benchmarks.replicas import postgres
 from benchmarks.tpcc_machine import MachineStore
 from benchmarks.tpcc_orm import OrmStore
 from benchmarks.tpcc_workload import MIX, TABLES, Call, Inputs, UnknownItem
