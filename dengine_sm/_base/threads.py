@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from dengine_sm._base.greenlets import stay_in
+from dengine_sm._base.library_errors import raise_catchable
 
 T = TypeVar("T")
 
@@ -32,11 +33,15 @@ async def in_thread(function: Callable[..., T], *args: Any) -> T:
     raises `CancelledError`, so no thread writes to files that the caller is about to close or
     delete. A second cancellation ends that wait.
 
-    If the function returns an awaitable, the call awaits it on the event loop.
+    If the function returns an awaitable, the call awaits it on the event loop. An error that
+    derives only from `BaseException` is raised as a `LibraryError`.
     """
 
     async def run() -> T:
-        return await awaited(await asyncio.to_thread(function, *args))
+        try:
+            return await awaited(await asyncio.to_thread(function, *args))
+        except BaseException as exc:
+            raise_catchable(exc)
 
     running = asyncio.ensure_future(run())
     try:

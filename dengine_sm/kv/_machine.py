@@ -14,6 +14,7 @@ import attrs
 from dengine_sm._base.codec import decode
 from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.format_names import KEY_VALUE_FORMAT, MachineKind
+from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.traits import Traits
 from dengine_sm.contract import (
@@ -318,7 +319,7 @@ class KeyValueStateMachine(MachineOnEngine):
         try:
             # What `stored_key` does, without the cost of a call.
             return self._value(key if key >= PLAIN else USER + key, HEADER_BYTES)
-        except Exception:
+        except BaseException:
             with self._storage.errors("read"):
                 raise
 
@@ -394,7 +395,11 @@ class KeyValueStateMachine(MachineOnEngine):
         """Return the store's revision and one key, without a view; None if it takes one."""
         state = self._present()
         stored = stored_key(key)
-        row = self._value(stored, 0)
+        try:
+            row = self._value(stored, 0)
+        except BaseException:
+            with self._storage.errors("read"):
+                raise
         if self._has_expired_keys or self._present() is not state:
             return None
         return state.revision, None if row is None else key_value(stored, row)
@@ -468,7 +473,11 @@ class KeyValueStateMachine(MachineOnEngine):
         return last if state is known else state.last_applied
 
     def _present(self) -> State:
-        row = self._get(STATE)
+        try:
+            row = self._get(STATE)
+        except BaseException:
+            with self._storage.errors("read"):
+                raise
         known, state = self._state_row
         if row != known:
             state = State.unpack(row)
@@ -565,7 +574,8 @@ def key_value_backend(
         if type(given) is KeyValueOptions:  # limits alone are valid for every engine
             given = options(**attrs.asdict(given))
         arguments = () if options is KeyValueOptions else (given,)
-        return KeyValueStateMachine(directory, engine(directory, *arguments), given)
+        with catchable():
+            return KeyValueStateMachine(directory, engine(directory, *arguments), given)
 
     return Backend(
         name,

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeAlias
 
 from dengine_sm._base.codec import encode
+from dengine_sm._base.library_errors import is_error
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.errors import CorruptionError, DEngineError, SnapshotError, StorageError
 from dengine_sm.snapshots import write_blocks
@@ -47,8 +48,9 @@ class Storage:
         with engine_errors(self.directory, action):
             try:
                 yield
-            except Exception as exc:
-                if not isinstance(exc, DEngineError) and (error := self._blame(rows)):
+            except BaseException as exc:
+                is_of_engine = is_error(exc) and not isinstance(exc, DEngineError)
+                if is_of_engine and (error := self._blame(rows)):
                     raise error from exc
                 raise
 

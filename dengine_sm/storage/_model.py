@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from itertools import islice, zip_longest
 from typing import Any
 
+from dengine_sm._base.library_errors import catchable
 from dengine_sm.storage.engine import Engine, SharedReader, View
 
 Changes = Mapping[bytes, bytes | None]
@@ -109,7 +110,7 @@ class ModelledEngine:
     def abandon(self) -> None:
         """Close everything after a failure, and ignore further errors."""
         while self._unclosed:
-            with suppress(Exception):
+            with suppress(Exception), catchable():
                 self._unclosed.popitem()[1].close()
 
     def reopen(self) -> None:

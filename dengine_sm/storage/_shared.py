@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+from dengine_sm._base.library_errors import catchable, raise_catchable
 from dengine_sm.errors import StorageError
 from dengine_sm.storage._catalog import catalog_follower, has_catalog
 from dengine_sm.storage._descriptors import StateFiles
@@ -43,14 +44,17 @@ class CheckedReader:
     def view(self) -> View:
         """Pin the present state; any thread may call it.
 
-        The engine's exceptions are not translated: one may be that of a signal handler.
+        The engine's exceptions are only made catchable: one may be that of a signal handler.
 
         Raises:
             StorageError: the reader is closed.
         """
         if (opened := self._open) is None:
             raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
-        view = opened[0].view()
+        try:
+            view = opened[0].view()
+        except BaseException as exc:
+            raise_catchable(exc)
         if self._with_catalog is None:
             return _SharedView(view, False, opened[1])
         return _SharedView(self._with_catalog(view), True, opened[1])
@@ -59,7 +63,8 @@ class CheckedReader:
         """Release everything but what open views need; does not wait for them."""
         opened, self._open = self._open, None
         if opened is not None:
-            opened[0].close()
+            with catchable():
+                opened[0].close()
 
 
 class _SharedView(CheckedView):
@@ -70,5 +75,8 @@ class _SharedView(CheckedView):
         self._files: StateFiles | None = files
 
     def close(self) -> None:
-        self._view.close()
+        try:
+            self._view.close()
+        except BaseException as exc:
+            raise_catchable(exc)
         self._files = None

@@ -20,6 +20,7 @@ from weakref import ref
 from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as that of `zlib`
 
 from dengine_sm._base.codec import encode
+from dengine_sm._base.library_errors import LibraryError, is_error, raise_catchable
 from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
@@ -99,6 +100,8 @@ class StoredEngine:
     `close` waits for reads that are under way. Each row gets a checksum, unless the engine has its
     own. 64 MiB of the rows that were written last stay in memory, where
     reads look first: a put has to know what its key was.
+
+    Reads raise an engine's errors as `Exception`s; the other calls belong in `engine_errors`.
     """
 
     pack = staticmethod(encode)
@@ -258,6 +261,8 @@ class StoredEngine:
         users.append(None)
         try:
             stored = self._get(key)
+        except BaseException as exc:
+            raise_catchable(exc)
         finally:
             users.pop()
         if stored is None:
@@ -279,6 +284,8 @@ class StoredEngine:
         self._enter()
         try:
             found = self._rows.get_many([keys[at] for at in missing])
+        except BaseException as exc:
+            raise_catchable(exc)
         finally:
             self._users.pop()
         for at, stored in zip(missing, found, strict=True):
@@ -298,9 +305,9 @@ class StoredEngine:
             if self._get is refuse:
                 refuse()
             view.pin(self._rows.view())
-        except BaseException:
+        except BaseException as exc:
             view.close()
-            raise
+            raise_catchable(exc)
         return view
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
@@ -340,20 +347,31 @@ class CheckedView:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        stored = self._view.get(key)
+        try:
+            stored = self._view.get(key)
+        except BaseException as exc:
+            raise_catchable(exc)
         return _checked(key, stored) if stored is not None and self._has_added_checksums else stored
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range, in key order."""
-        return self._verified(self._view.scan(max(start, OTHER_ROWS), stop))
+        try:
+            return self._verified(self._view.scan(max(start, OTHER_ROWS), stop))
+        except BaseException as exc:
+            raise_catchable(exc)
 
     def _verified(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         # A method, so that a scan keeps its view from being released.
-        if self._has_added_checksums:
-            for key, stored in rows:
-                yield key, _checked(key, stored)
-        else:
-            yield from rows
+        try:
+            if self._has_added_checksums:
+                for key, stored in rows:
+                    yield key, _checked(key, stored)
+            else:
+                yield from rows
+        except GeneratorExit:  # the usual end of a scan
+            raise
+        except BaseException as exc:
+            raise_catchable(exc)
 
 
 class _StoredView(CheckedView):
@@ -379,6 +397,8 @@ def _release(views: _OpenViews, key: ref[_StoredView]) -> None:
     try:
         if (view := views.get(key)) is not None:
             view.close()
+    except BaseException as exc:
+        raise_catchable(exc)
     finally:
         views.pop(key, None)
 
@@ -414,10 +434,11 @@ def engine_errors(directory: Path, action: str) -> Iterator[None]:
     """Translate an engine's exceptions: all but a refusing disk count as damage."""
     try:
         yield
-    except DEngineError:
-        raise
-    except Exception as exc:
+    except BaseException as exc:
+        if isinstance(exc, DEngineError) or not is_error(exc):
+            raise
         refused = isinstance(exc, (OSError, MemoryError)) or is_full_disk(exc)
         error = StorageError if refused else CorruptionError
-        text = f"{directory}: cannot {action}: {type(exc).__name__}: {exc}"
+        kind = "" if isinstance(exc, LibraryError) else f"{type(exc).__name__}: "
+        text = f"{directory}: cannot {action}: {kind}{exc}"
         raise error(text, path=directory) from exc

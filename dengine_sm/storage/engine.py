@@ -48,8 +48,8 @@ class Engine(Reader, Protocol):
 
     Any thread may call `get` and `view`, but only between `open` and `close`.
 
-    An exception of an engine is taken for damage, and the node rebuilds the state. For a full disk
-    and the like, raise `StorageError` or an `OSError`.
+    An error of an engine is taken for damage, also if it derives only from `BaseException`, and the
+    node rebuilds the state. For a full disk and the like, raise `StorageError` or an `OSError`.
 
     An engine on a server names its storage by `state_id(directory)`, and adds `destroy_state()`;
     see `dengine_sm.contract.SupportsDestroy`. No call may show or change another directory's rows.
