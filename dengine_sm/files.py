@@ -16,6 +16,7 @@ from pathlib import Path
 
 from dengine_sm._base.deprecation import loaded, warn
 from dengine_sm._base.forks import uninherited
+from dengine_sm._base.os_errors import reason_of
 from dengine_sm._base.platform import lock, sync, unlock
 from dengine_sm.errors import CorruptionError, StorageError, StorageLockedError
 
@@ -29,6 +30,7 @@ logger = logging.getLogger("dengine_sm.node")
 def storage_errors(path: Path, action: str, state: str = "") -> Iterator[None]:
     """Turn an OSError of the block into a StorageError: "`path`: cannot `action`: ...".
 
+    If the OSError is about another file than `path`, the message names that file too.
     `state` is deprecated; it is appended to the message.
     """
     if state:
@@ -36,7 +38,7 @@ def storage_errors(path: Path, action: str, state: str = "") -> Iterator[None]:
     try:
         yield
     except OSError as exc:
-        text = f"{path}: cannot {action}: {exc.strerror or exc}"
+        text = f"{path}: cannot {action}: {reason_of(exc, path)}"
         raise StorageError(f"{text}; {state}" if state else text, path=path) from exc
 
 
@@ -75,6 +77,10 @@ def sync_path(path: Path) -> None:
     fd = os.open(path, os.O_RDONLY)
     try:
         sync(fd)
+    except OSError as exc:
+        if exc.strerror:
+            exc.filename = str(path)  # a call on a descriptor names no file
+        raise
     finally:
         os.close(fd)
 
