@@ -14,7 +14,8 @@ import attrs
 
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import as_custom, as_declared, check_readable, is_older
-from dengine_sm._base.places import defined_at
+from dengine_sm._base.library_errors import is_error
+from dengine_sm._base.places import defined_at, raised_at
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
@@ -114,6 +115,7 @@ class MachineManager:
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._rebuild: _Rebuild | None = None
+        self._damaged_at = 0
         if (converting := offered(log, SupportsConversion)) is not None:
             converting.use_machine(source)
 
@@ -473,13 +475,13 @@ class MachineManager:
             sessions.index = entries.last_id.index
             try:
                 results = await machine.apply_chunk(entries)
-            except Exception as exc:
-                if self.versions is not None and not isinstance(exc, StorageError):
-                    report_failed_command(self._source.name, entries, exc)
+            except BaseException as exc:
+                if self.versions is not None and is_error(exc):
+                    self._explain(entries, exc)
                 raise
             if not hasattr(results, "__len__"):
                 expected = "apply_chunk to return a list with an ApplyResult for each entry"
-                raise self._violation("APPLY-1", expected, f"{results!r:.80}")
+                raise self._violation("APPLY-1", expected, f"{results!r:.80}", entries)
             applied = machine.last_applied()
             if self.on_chunk is not None:
                 self.on_chunk(entries)
@@ -490,10 +492,22 @@ class MachineManager:
         finally:
             self.applying.release()
         if len(results) != len(entries):
-            raise self._violation("APPLY-1", f"{len(entries)} results", f"{len(results)} results")
+            expected = f"{len(entries)} results"
+            raise self._violation("APPLY-1", expected, f"{len(results)} results", entries)
         if applied is not entries.last_id and applied != entries.last_id:
-            raise self._violation("APPLY-2", f"last_applied {entries.last_id}", str(applied))
+            expected = f"last_applied {entries.last_id}"
+            raise self._violation("APPLY-2", expected, str(applied), entries)
         return results
+
+    def _explain(self, entries: EntryBlock, error: BaseException) -> None:
+        """Say where a custom machine has failed; raise `StateDamagedError` if it reports damage."""
+        if isinstance(error, CorruptionError):
+            if self._damaged_at == entries.first_index:  # a rebuild has not helped: the node stops
+                report_failed_command(self._source.name, entries, error)
+            self._damaged_at, (place, _) = entries.first_index, locate(entries, error)
+            raise StateDamagedError(f"{error}{raised_at(error)}, while applying {place}") from error
+        if not (isinstance(error, StorageError) and is_full_disk(error)):  # then the node waits
+            report_failed_command(self._source.name, entries, error)
 
     async def reopen(self) -> None:
         """Stop and start the machine that entries go to, after a write that failed."""
@@ -503,10 +517,12 @@ class MachineManager:
                 await in_thread(machine.stop)
             await in_thread(machine.start)
 
-    def _violation(self, clause: str, expected: str, observed: str) -> PluginError:
+    def _violation(
+        self, clause: str, expected: str, observed: str, chunk: EntryBlock
+    ) -> PluginError:
         finding = f"{clause}: expected {expected}, observed {observed}"
         text = f"the state machine {self._source.name!r} breaks the contract: {finding}"
-        text += defined_at(self.target(), "apply_chunk")
+        text += f"{defined_at(self.target(), 'apply_chunk')}, for {locate(chunk)[0]}"
         return ContractViolationError(text, name=self._source.name, findings=[finding])
 
     async def settings_command(self, node: str) -> bytes | None:
