@@ -503,6 +503,7 @@ class Client:
             "snapshot": attrs.asdict(newest) if newest.index else None,
             "history": _history(status.history) if status.HasField("history") else None,
             "failure": status.failure or None,
+            "replay_difference": status.replay_difference or None,
             "backup": json.loads(status.backup_json or "null"),
             "shared_log": json.loads(status.shared_log_json or "null"),
             "machine": json.loads(status.machine_json or "null"),

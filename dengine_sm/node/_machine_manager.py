@@ -39,8 +39,9 @@ from dengine_sm.log._optional import SupportsConversion
 from dengine_sm.log._version_entries import reserved_in
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
+from dengine_sm.node._answer_notes import AnswerNotes
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._failed_command import report_failed_command
+from dengine_sm.node._failed_command import locate, report_failed_command
 from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.node._rebuild import (
     begin_state,
@@ -99,6 +100,8 @@ class MachineManager:
         """Belongs to the machine that entries go to."""
         self.versions: Versions | None = None
         """Also belongs to that machine; only a custom one has versions."""
+        self.answers: AnswerNotes | None = None
+        """Only a custom machine has these too."""
         self.overwritten: StateMachine | None = None
         """A machine that shares its state with others, and whose state one of them has changed."""
         self.applying = asyncio.Lock()
@@ -175,6 +178,11 @@ class MachineManager:
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
         self.versions = versions_of(source, directory, self._log)
         reason = reason or await self._why_not_readable()
+        if self.versions is not None:
+            limits = Capabilities.of(source.sample(), source.name).limit_answers is not None
+            self.answers = AnswerNotes(directory.path, self.versions.own, may_omit_values=limits)
+            if directory.is_new or directory.is_restored:  # `rm -r DATA/*` spares the notes
+                self.answers.keep_only(1, 0)
         until = self._log.last_log_id.index
         if reason is None and path is not None:
             self._use(machine := source.for_node(path))
@@ -415,6 +423,13 @@ class MachineManager:
 
     # Space
 
+    def forget_answers(self, previous_snapshot: int) -> None:
+        """After a snapshot, erase the notes of the entries that a purge has deleted."""
+        if self.answers is not None:
+            # A node may learn late that a shared log was purged, but a purge waits for snapshots.
+            first = previous_snapshot + 1 if self._log.is_shared else self._log.first_index
+            self.answers.keep_only(first, self._log.last_log_id.index)
+
     def state_bytes(self) -> int | None:
         """Return the size of the state in use; None if the node cannot see where it is stored."""
         engine, source = offered(engine_of(self.machine), SupportsSize), self._source
@@ -485,6 +500,9 @@ class MachineManager:
             applied = machine.last_applied()
             if self.on_chunk is not None:
                 self.on_chunk(entries)
+            # What this code makes of another version's command depends on where its state began.
+            if self.answers and self.versions and entries.format == self.versions.own:
+                self.answers.add(entries, results, self.versions.is_serving)
             if verdicts and len(results) == len(entries):  # before a snapshot can save the table
                 results = sessions.answer(results, verdicts)
         except CorruptionError as exc:
@@ -543,6 +561,8 @@ class MachineManager:
         rebuild, self._rebuild = self._rebuild, None
         machine = self.machine
         self._use(None)
+        if self.answers is not None:
+            self.answers.close()
         if rebuild is not None:
             with suppress(Exception):  # it is begun anew at the next start
                 await in_thread(rebuild.machine.stop)

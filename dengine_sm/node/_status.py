@@ -55,6 +55,8 @@ class NodeStatus(_Counted):
     """The continuous backup, if the node has one."""
     divergence: str = attrs.field(default="", eq=False)
     """How the replicas differed when their snapshots were last compared; else empty."""
+    replay_difference: str = attrs.field(default="", eq=False)
+    """Names the first entry that a custom machine has replayed with another answer; else empty."""
 
 
 @attrs.frozen
@@ -204,6 +206,7 @@ class StatusMethods:
             outage=core.outage,
             backup=core.shipper.status(),
             divergence="" if comparing is None else comparing.divergence,
+            replay_difference=core.manager.answers.difference if core.manager.answers else "",
         )
         object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())
         return status

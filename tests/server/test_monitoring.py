@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from support.browser import page_in_browser
 from support.disk import Disk
 from support.nodes import node_on
+from support.wallets import crash, node_of, wallet
 
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown, StorageError
@@ -140,6 +141,19 @@ async def test_the_status_page_shows_the_node_in_a_browser(tmp_path: Path) -> No
     assert "<td>Last entry applied</td><td>1,234</td>" in shown
     assert "<td>Ends with entry</td><td>1,234</td>" in shown
     assert re.search(r'id="rates" d="M[^"]*100 98"', shown)  # no commands until now
+
+
+@pytest.mark.slow
+async def test_the_status_page_shows_a_replay_that_differs(tmp_path: Path) -> None:
+    await (node := node_of(wallet(1), tmp_path / "node")).start()
+    await node.propose(b"1")
+    await crash(node)
+
+    edited = node_of(wallet(1, accepts=lambda *_: False), tmp_path / "node")
+    async with edited, serving(Monitoring(edited)) as port:
+        shown = await page_in_browser(f"http://127.0.0.1:{port}/", tmp_path)
+
+    assert "the replay of the entry at position 1 gave another answer" in shown
 
 
 async def test_probes_may_have_a_query_and_need_no_login(tmp_path: Path) -> None:

@@ -1,0 +1,166 @@
+"""Notices that a custom machine answers a replayed command differently than it did before.
+
+The notes are a ring in one file, which is never synced: a missing or torn note means nothing.
+After the header, entry `i` has the slot `i % _SLOTS`, with its index and two checksums. That of
+the command starts from that of the answer, the entry's times and the machine's version. So it
+matches only if the note is whole, and is about the same entry under the same `snapshot_format`.
+The times are integers, whose `hash` is equal in all processes.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct
+
+from zlib_ng.zlib_ng import crc32
+
+from dengine_sm.contract import ApplyResult, Outcome
+from dengine_sm.entries import EntryBlock
+
+ANSWERS = ".answer-checksums"
+"""Its dot makes earlier releases ignore it."""
+
+_NOTE = Struct("<QII")
+_NOTE_BYTES, _pack = _NOTE.size, _NOTE.pack
+_SLOTS = 1 << 18
+_RING_BYTES = _SLOTS * _NOTE_BYTES
+_HEADER = b"DSAN\1".ljust(_NOTE_BYTES, b"\0")
+_REJECTED, _NO_VALUE = 1, 2
+"""They stand in for the checksum of an answer. The reason of a rejection may well vary."""
+_MASK = 0xFFFF_FFFF
+_APPLIED = Outcome.APPLIED
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+class AnswerNotes:
+    """The notes of one run of a node, for its event loop. No method raises if the disk refuses.
+
+    Args:
+        data_dir: has the file.
+        format: the machine's `snapshot_format`.
+        may_omit_values: whether the machine has `SupportsAnswerLimit`, which depends on the chunks.
+    """
+
+    def __init__(self, data_dir: Path, format: str = "", *, may_omit_values: bool = False) -> None:
+        self.difference = ""
+        """Describes the first entry whose answer has differed; empty if none has."""
+        self._path, self._may_omit_values = data_dir / ANSWERS, may_omit_values
+        self._salt = crc32(format.encode(errors="backslashreplace"))
+        self._fd: int | None = None
+        self._highest = 0
+
+    def add(self, entries: EntryBlock, results: Sequence[ApplyResult], is_current: bool) -> None:
+        """Note the machine's own results, and compare them with earlier notes.
+
+        Args:
+            entries: as the machine got them.
+            results: as it returned them.
+            is_current: whether the node has caught up, so that no earlier run has seen new entries.
+        """
+        # One plain loop with few calls: for a single entry, each call costs as much as the work.
+        first, commands, times = entries.first_index, entries.payloads, entries.times
+        if len(results) != len(commands):
+            return
+        notes, at, last_times, salt = [], 0, None, 0
+        try:
+            for result in results:
+                if times[at] is not last_times:
+                    salt = self._salt ^ hash(last_times := times[at]) & _MASK
+                if result.outcome is _APPLIED:
+                    answer = _NO_VALUE if result.value is None else crc32(result.value)
+                else:
+                    answer = _REJECTED
+                notes.append(_pack(first + at, answer, crc32(commands[at], answer ^ salt)))
+                at += 1
+            is_new = first > self._highest
+            if is_new:
+                self._highest = first + at - 1
+            if not (is_new and is_current):
+                self._compare(entries, notes)
+            self._write(first, b"".join(notes))
+        except (OSError, TypeError, AttributeError):  # results may break the contract, too
+            pass
+
+    def _compare(self, entries: EntryBlock, notes: list[bytes]) -> None:
+        """Report a different answer, and put the stored notes that have to stay into `notes`."""
+        stored = self._read(entries.first_index, len(notes) * _NOTE_BYTES)
+        if stored == b"".join(notes):
+            return
+        for at, (index, before, checksum) in enumerate(_NOTE.iter_unpack(stored)):
+            if index < entries.first_index + at:
+                continue
+            # A later index stays: the replay is longer than the ring, and will get to that entry.
+            if index == entries.first_index + at:
+                salt = self._salt ^ hash(entries.times[at]) & _MASK
+                _, answer, _ = _NOTE.unpack(notes[at])
+                if checksum != crc32(entries.payloads[at], before ^ salt):
+                    continue
+                is_omitted = _NO_VALUE in (before, answer) and _REJECTED not in (before, answer)
+                if answer != before and not (self._may_omit_values and is_omitted):
+                    self._report(index)
+            notes[at] = _pack(index, before, checksum)  # callers were told the first answer
+
+    def _report(self, index: int) -> None:
+        if self.difference:
+            return
+        self.difference = (
+            f"the replay of the entry at position {index} gave another answer than before, so the "
+            "state may differ from what was acknowledged"
+        )
+        logger.warning(
+            "%s. Either the state machine is not deterministic (it may depend on the order of a "
+            "set, hash(), the clock or random numbers), or its snapshots lose a part of the state, "
+            "or its code has changed without a new snapshot_format. 'dengine-sm history --target "
+            "DATA' shows the command. Later differences are not logged",
+            self.difference,
+        )
+
+    def keep_only(self, first: int, last: int) -> None:
+        """Erase all notes but those of `[first, last]`: a checksum can give a short secret away."""
+        first, kept = max(first, last + 1 - _SLOTS), b""
+        with suppress(OSError):
+            kept = self._read(first, (last + 1 - first) * _NOTE_BYTES) if first <= last else b""
+        self.close()
+        with suppress(OSError):
+            self._path.unlink()
+            if kept:
+                self._write(first, kept)
+
+    def close(self) -> None:
+        """Close the file, if it is open."""
+        fd, self._fd = self._fd, None
+        if fd is not None:
+            with suppress(OSError):
+                os.close(fd)
+
+    def _open(self) -> int:
+        if self._fd is None:
+            fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            try:
+                if os.pread(fd, len(_HEADER), 0) != _HEADER:  # new, torn, or of another version
+                    os.ftruncate(fd, 0)
+                    os.pwrite(fd, _HEADER, 0)
+            except OSError:
+                os.close(fd)
+                raise
+            self._fd = fd
+        return self._fd
+
+    def _read(self, first: int, size: int) -> bytes:
+        """Return the slots of consecutive entries; those beyond the end of the file are zeros."""
+        start = first % _SLOTS * _NOTE_BYTES
+        if size > (room := _RING_BYTES - start):
+            return self._read(first, room) + self._read(0, size - room)
+        return os.pread(self._open(), size, _NOTE_BYTES + start).ljust(size, b"\0")
+
+    def _write(self, first: int, notes: bytes) -> None:
+        start = first % _SLOTS * _NOTE_BYTES
+        if len(notes) > (room := _RING_BYTES - start):
+            self._write(0, notes[room:])
+            notes = notes[:room]
+        os.pwrite(self._fd or self._open(), notes, _NOTE_BYTES + start)
