@@ -14,7 +14,8 @@ import attrs
 
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import as_custom, as_declared, check_readable, is_older
-from dengine_sm._base.places import defined_at
+from dengine_sm._base.library_errors import is_error
+from dengine_sm._base.places import defined_at, raised_at
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
@@ -38,8 +39,9 @@ from dengine_sm.log._optional import SupportsConversion
 from dengine_sm.log._version_entries import reserved_in
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
+from dengine_sm.node._answer_notes import AnswerNotes
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._failed_command import report_failed_command
+from dengine_sm.node._failed_command import locate, report_failed_command
 from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.node._rebuild import (
     begin_state,
@@ -98,6 +100,8 @@ class MachineManager:
         """Belongs to the machine that entries go to."""
         self.versions: Versions | None = None
         """Also belongs to that machine; only a custom one has versions."""
+        self.answers: AnswerNotes | None = None
+        """Only a custom machine has these too."""
         self.overwritten: StateMachine | None = None
         """A machine that shares its state with others, and whose state one of them has changed."""
         self.applying = asyncio.Lock()
@@ -114,6 +118,7 @@ class MachineManager:
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._rebuild: _Rebuild | None = None
+        self._damaged_at = 0
         if (converting := offered(log, SupportsConversion)) is not None:
             converting.use_machine(source)
 
@@ -173,6 +178,11 @@ class MachineManager:
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
         self.versions = versions_of(source, directory, self._log)
         reason = reason or await self._why_not_readable()
+        if self.versions is not None:
+            limits = Capabilities.of(source.sample(), source.name).limit_answers is not None
+            self.answers = AnswerNotes(directory.path, self.versions.own, may_omit_values=limits)
+            if directory.is_new or directory.is_restored:  # `rm -r DATA/*` spares the notes
+                self.answers.keep_only(1, 0)
         until = self._log.last_log_id.index
         if reason is None and path is not None:
             self._use(machine := source.for_node(path))
@@ -413,6 +423,13 @@ class MachineManager:
 
     # Space
 
+    def forget_answers(self, previous_snapshot: int) -> None:
+        """After a snapshot, erase the notes of the entries that a purge has deleted."""
+        if self.answers is not None:
+            # A node may learn late that a shared log was purged, but a purge waits for snapshots.
+            first = previous_snapshot + 1 if self._log.is_shared else self._log.first_index
+            self.answers.keep_only(first, self._log.last_log_id.index)
+
     def state_bytes(self) -> int | None:
         """Return the size of the state in use; None if the node cannot see where it is stored."""
         engine, source = offered(engine_of(self.machine), SupportsSize), self._source
@@ -473,16 +490,19 @@ class MachineManager:
             sessions.index = entries.last_id.index
             try:
                 results = await machine.apply_chunk(entries)
-            except Exception as exc:
-                if self.versions is not None and not isinstance(exc, StorageError):
-                    report_failed_command(self._source.name, entries, exc)
+            except BaseException as exc:
+                if self.versions is not None and is_error(exc):
+                    self._explain(entries, exc)
                 raise
             if not hasattr(results, "__len__"):
                 expected = "apply_chunk to return a list with an ApplyResult for each entry"
-                raise self._violation("APPLY-1", expected, f"{results!r:.80}")
+                raise self._violation("APPLY-1", expected, f"{results!r:.80}", entries)
             applied = machine.last_applied()
             if self.on_chunk is not None:
                 self.on_chunk(entries)
+            # What this code makes of another version's command depends on where its state began.
+            if self.answers and self.versions and entries.format == self.versions.own:
+                self.answers.add(entries, results, self.versions.is_serving)
             if verdicts and len(results) == len(entries):  # before a snapshot can save the table
                 results = sessions.answer(results, verdicts)
         except CorruptionError as exc:
@@ -490,10 +510,22 @@ class MachineManager:
         finally:
             self.applying.release()
         if len(results) != len(entries):
-            raise self._violation("APPLY-1", f"{len(entries)} results", f"{len(results)} results")
+            expected = f"{len(entries)} results"
+            raise self._violation("APPLY-1", expected, f"{len(results)} results", entries)
         if applied is not entries.last_id and applied != entries.last_id:
-            raise self._violation("APPLY-2", f"last_applied {entries.last_id}", str(applied))
+            expected = f"last_applied {entries.last_id}"
+            raise self._violation("APPLY-2", expected, str(applied), entries)
         return results
+
+    def _explain(self, entries: EntryBlock, error: BaseException) -> None:
+        """Say where a custom machine has failed; raise `StateDamagedError` if it reports damage."""
+        if isinstance(error, CorruptionError):
+            if self._damaged_at == entries.first_index:  # a rebuild has not helped: the node stops
+                report_failed_command(self._source.name, entries, error)
+            self._damaged_at, (place, _) = entries.first_index, locate(entries, error)
+            raise StateDamagedError(f"{error}{raised_at(error)}, while applying {place}") from error
+        if not (isinstance(error, StorageError) and is_full_disk(error)):  # then the node waits
+            report_failed_command(self._source.name, entries, error)
 
     async def reopen(self) -> None:
         """Stop and start the machine that entries go to, after a write that failed."""
@@ -503,10 +535,12 @@ class MachineManager:
                 await in_thread(machine.stop)
             await in_thread(machine.start)
 
-    def _violation(self, clause: str, expected: str, observed: str) -> PluginError:
+    def _violation(
+        self, clause: str, expected: str, observed: str, chunk: EntryBlock
+    ) -> PluginError:
         finding = f"{clause}: expected {expected}, observed {observed}"
         text = f"the state machine {self._source.name!r} breaks the contract: {finding}"
-        text += defined_at(self.target(), "apply_chunk")
+        text += f"{defined_at(self.target(), 'apply_chunk')}, for {locate(chunk)[0]}"
         return ContractViolationError(text, name=self._source.name, findings=[finding])
 
     async def settings_command(self, node: str) -> bytes | None:
@@ -527,6 +561,8 @@ class MachineManager:
         rebuild, self._rebuild = self._rebuild, None
         machine = self.machine
         self._use(None)
+        if self.answers is not None:
+            self.answers.close()
         if rebuild is not None:
             with suppress(Exception):  # it is begun anew at the next start
                 await in_thread(rebuild.machine.stop)
