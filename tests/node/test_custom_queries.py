@@ -27,7 +27,9 @@ from dengine_sm import (
     ReadConsistency,
     UnsupportedError,
 )
+from dengine_sm._base.codec import encode
 from dengine_sm.client import BlockingClient, Client
+from dengine_sm.client.watch import wait_for_other
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.contract import SupportsQueries
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
@@ -245,6 +247,11 @@ async def test_a_query_needs_the_right_to_read_everything(node, monkeypatch):
             )
 
             assert (status, typed.stdout) == (expected, "refund" if expected == 200 else "")
+        async with Client(server.address, token="all") as client:
+            await wait_for_other(client.servers, b"refund", b"")
+        async with Client(server.address, token="caller") as client:
+            with pytest.raises(ClientError, match="has no role"):
+                await wait_for_other(client.servers, encode([1, "like a Machine's call", []]), b"")
 
 
 async def test_a_machine_without_queries_is_named(tmp_path):
