@@ -22,6 +22,7 @@ from packaging.requirements import Requirement
 from support.shell import Shell
 from support.variants import usually
 
+import dengine_sm
 from dengine_sm._base.installation import bundled_plugins
 
 ROOT = Path(__file__).parents[1]
@@ -227,6 +228,10 @@ def test_the_image_has_every_plugin():
     installed = re.findall(r"\./plugins/(\S+)", (ROOT / "deploy/Containerfile").read_text())
 
     assert [one["name"] for one in PLUGINS] == installed
+
+
+def test_the_package_knows_its_version():
+    assert CORE["version"] == dengine_sm.__version__
 
 
 def test_plugins_have_the_version_of_the_core():

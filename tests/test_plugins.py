@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -172,6 +173,60 @@ def test_two_plugins_of_one_name_are_named(site: Path) -> None:
         PluginError, match=r"registered by toy_one 1\.0 and toy_two 1\.0; uninstall"
     ):
         find(Backend, "twice")
+
+
+@pytest.mark.parametrize(
+    ("folder", "metadata", "module"),
+    [
+        ("~oy_mine-2.0.dist-info", "Name: toy-mine\nVersion: 2.0", "toy_gone"),
+        ("~oy_mine-2.0.dist-info", None, "toy_gone"),
+        ("toy_mine-0.9.dist-info", "Name: toy_mine\nVersion: 0.9", "toy_gone"),
+        ("Toy.Mine-0.10.dist-info", "", "toy_gone"),
+        ("toy_mine-2.0.dist-info", None, None),
+        ("toy_mine.egg-info", "Name: toy-mine\nVersion: 1.0", "toy_mine"),
+        ("later/toy_mine-2.0.dist-info", "Name: toy_mine\nVersion: 2.0", "toy_gone"),
+        ("toy_renamed-0.1.dist-info", "Name: toy_renamed\nVersion: 0.1", "toy_mine"),
+        ("dengine_sm-9.0.dist-info", "Name: dengine-sm\nVersion: 9.0", "dengine_sm.gone"),
+    ],
+)
+def test_a_distribution_that_is_seen_twice_counts_once(site, folder, metadata, module) -> None:
+    install(site, "mine")
+    (info := site / folder).mkdir(parents=True)
+    sys.path.append(str(site / "later"))
+    if metadata is not None:
+        (info / "METADATA").write_text(metadata)
+    if module is not None:
+        (info / "entry_points.txt").write_text(f"[dengine_sm]\nmine = {module}\n")
+
+    assert find(Backend, "mine").name == "mine"
+    (point,) = installed_entry_points("dengine_sm").select(name="mine")
+    assert (point.value, point.dist.version) == ("toy_mine", "1.0")
+
+
+@pytest.mark.parametrize("content", [b"[dengine_sm]\nother", b"\xff\xfe\0"])
+def test_damaged_metadata_stops_only_its_own_plugin(site: Path, content: bytes) -> None:
+    install(site, "mine")
+    install(site, "other")
+    (site / "toy_mine-1.0.dist-info/METADATA").write_bytes(content)
+    (damaged := site / "toy_other-1.0.dist-info/entry_points.txt").write_bytes(content)
+
+    assert "toy_mine 1.0" in [one.distribution for one in installed(Backend) if one.plug]
+    with pytest.raises(PluginError, match=re.escape(f"{damaged} is damaged")):
+        find(Backend, "other")
+
+
+def test_without_metadata_a_plugin_is_found_by_its_module(site: Path, monkeypatch) -> None:
+    install(site, "my-own", module="dengine_sm_my_own")
+    install(site, "unusual")
+    for info in site.glob("*.dist-info"):
+        shutil.rmtree(info)
+    find(Backend, "file")  # imports what the plugins need
+    monkeypatch.setattr(sys, "path", [str(site)])
+
+    assert find(LogBackend, "embedded").name == "embedded"
+    assert find(Backend, "my-own").name == "my-own"
+    with pytest.raises(PluginError, match=r"installed: file, memory\. If this is a bundle, keep"):
+        find(Backend, "unusual")
 
 
 @pytest.mark.parametrize(

@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
-from importlib.metadata import EntryPoints, distributions, entry_points
+from importlib.metadata import Distribution, EntryPoint, EntryPoints, distributions
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 _CORE = "dengine-sm"
+_BUILT_IN = ("file", "memory", "embedded")
+_UNREADABLE = OSError, TypeError, ValueError
+"""What `importlib.metadata` raises for a file that is missing, cut short or no text."""
 
 
 def bundled_plugins() -> tuple[str, ...]:
@@ -30,13 +34,79 @@ def installed_entry_points(group: str) -> EntryPoints:
     """Return the entry points of a group; read them again only if an installation has changed.
 
     Reading parses a file of every installed distribution, and building a node asks four times.
+    The built-in backends and log are always among them, and have no distribution.
     """
     return _entry_points(group, (*map(id, sys.meta_path), *_file_versions()))
 
 
 @lru_cache(maxsize=1)
 def _entry_points(group: str, _cache_key: object) -> EntryPoints:
-    return entry_points(group=group)
+    points = [EntryPoint(name, "dengine_sm.builtin", group) for name in _BUILT_IN]
+    seen = {"dengine_sm"}  # earlier releases have entry points for the built-ins
+    for distribution, own in _by_precedence(group):
+        if (name := _name_and_version(distribution)[0]) in seen:
+            continue
+        seen.add(name)
+        for point in own:
+            # A renamed distribution may still be installed under its old name.
+            rivals = [one.value for one in points if one.name == point.name]
+            if not (point.value in rivals or (rivals and _is_leftover(distribution))):
+                points.append(point)
+    return EntryPoints(points)
+
+
+def _by_precedence(group: str) -> list[tuple[Distribution, EntryPoints]]:
+    """Return the distributions that have entry points in a group, with those.
+
+    Of two copies, Python imports the first on `sys.path`. In one directory, the files are those of
+    the newer version.
+    """
+    found = [
+        (one, (entry_points_of(one) or EntryPoints()).select(group=group))
+        for one in distributions()
+    ]
+    directories = [metadata_path(one).parent for one, points in found if points]
+
+    def rank(one: Distribution) -> tuple[bool, int, list[int]]:
+        numbers = [-int(number) for number in re.findall("[0-9]+", _name_and_version(one)[1])]
+        return _is_leftover(one), directories.index(metadata_path(one).parent), [*numbers, 1]
+
+    return sorted((pair for pair in found if pair[1]), key=lambda pair: rank(pair[0]))
+
+
+def _is_leftover(distribution: Distribution) -> bool:
+    """Tell whether an interrupted pip has left this metadata behind."""
+    return metadata_path(distribution).name.startswith("~")
+
+
+def entry_points_of(distribution: Distribution) -> EntryPoints | None:
+    """Return the entry points of a distribution; None if their file is damaged."""
+    with suppress(*_UNREADABLE):
+        return distribution.entry_points
+    return None
+
+
+def metadata_path(distribution: Distribution) -> Path:
+    """Return the `.dist-info` or `.egg-info` directory; `importlib` has no public name for it."""
+    return Path(str(getattr(distribution, "_path", "")))
+
+
+def _name_and_version(distribution: Distribution) -> tuple[str, str]:
+    """Return a normalized name and a version, preferably without parsing the metadata."""
+    path = metadata_path(distribution)
+    name, _, version = path.stem.partition("-")
+    if path.suffix != ".dist-info" or not version or _is_leftover(distribution):
+        name, _, version = distribution_label(distribution).partition(" ")
+    return re.sub("[-_.]+", "_", name).lower(), version
+
+
+@lru_cache(maxsize=32)  # each access parses the metadata, with the whole README
+def distribution_label(distribution: Distribution) -> str:
+    """Return the name and version for a message; if the metadata is damaged, its directory."""
+    with suppress(*_UNREADABLE):
+        if {"Name", "Version"} <= {*(fields := distribution.metadata)}:
+            return f"{fields['Name']} {fields['Version']}"
+    return metadata_path(distribution).stem.replace("-", " ", 1)
 
 
 def _file_versions() -> Iterator[tuple[str, int, int]]:
@@ -70,7 +140,9 @@ def install_command(*, plugin: str = "", extra: str = "") -> str:
 
 def _origin() -> dict[str, Any]:
     records = (one.read_text("direct_url.json") for one in distributions(name=_CORE))
-    return dict(json.loads(next(filter(None, records), "{}")))
+    with suppress(*_UNREADABLE):
+        return dict(json.loads(next(filter(None, records), "{}")))
+    return {}
 
 
 def _arguments(origin: dict[str, Any], name: str, extras: str) -> list[str]:

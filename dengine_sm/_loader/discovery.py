@@ -6,16 +6,25 @@ import difflib
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
-from importlib.metadata import Distribution, EntryPoint, distributions
+from functools import partial
+from importlib.metadata import EntryPoint, distributions
+from importlib.util import find_spec
 from typing import Any, TypeVar
 
 import attrs
 import pluggy
 
 from dengine_sm._base.defaults import keeps_defaults
-from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
+from dengine_sm._base.installation import (
+    bundled_plugins,
+    distribution_label,
+    entry_points_of,
+    install_command,
+    installed_entry_points,
+    metadata_path,
+)
 from dengine_sm._base.places import raised_at
+from dengine_sm._base.version import VERSION
 from dengine_sm._loader import hooks
 from dengine_sm._loader.hooks import GROUP, Backend, BackupBackend, CliCommand, LogBackend
 from dengine_sm.errors import (
@@ -89,10 +98,18 @@ def find(kind: type[Plug], name: str) -> Plug:
             one.distribution: one.plug for one in installed(kind) if one.name == name and one.plug
         }
         _refuse_conflict(name, [*by_owner])
-        plugs = [*by_owner.values()]
+        plugs = [*by_owner.values()] or _without_metadata(kind, name)
     if not plugs:
         raise _not_found(kind, name, points)
     return plugs[0]
+
+
+def _without_metadata(kind: type[Plug], name: str) -> list[Plug]:
+    """Look in the module `dengine_sm_NAME`, because a slimmed bundle has no entry points."""
+    module = f"{GROUP}_{name.replace('-', '_')}"
+    if not (module.isidentifier() and find_spec(module)):
+        return []
+    return [plug for plug in _load(EntryPoint(name, module, GROUP), kind) if plug.name == name]
 
 
 def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
@@ -169,19 +186,16 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
     others = {plug.name for plug in plugs} - {point.name}
     hidden: set[str] = others and others - installed_entry_points(GROUP).names
     old = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
-    if hidden - old:
+    if hidden - old and point.dist:
         names = ", ".join(map(repr, sorted(hidden - old)))
         raise error(f"{where} registers {names}, expected an entry point of that name for each")
     return [plug for plug in plugs if plug.name in {point.name, *hidden}]
 
 
 def _distribution(point: EntryPoint) -> str:
-    return _name_and_version(point.dist) if point.dist else "unknown distribution"
-
-
-@lru_cache(maxsize=32)  # each access parses the metadata, with the whole README
-def _name_and_version(distribution: Distribution) -> str:
-    return f"{distribution.name} {distribution.version}"
+    if point.dist:
+        return distribution_label(point.dist)
+    return f"dengine-sm {VERSION}" if point.module == "dengine_sm.builtin" else point.module
 
 
 def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> PluginError:
@@ -202,12 +216,15 @@ def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> Plu
         text += f". Install it with: {install_command(plugin=name)}"
     elif near := difflib.get_close_matches(name, names, 1):
         text += f". Did you mean {near[0]!r}?"
+    elif not any(distributions(name="dengine-sm")):
+        text += ". If this is a bundle, keep the plugin's .dist-info directory in it"
     return BackendNotFoundError(text, name=name, installed=names)
 
 
 def _misplaced(name: str | None = None) -> str:
-    """Return a sentence about an entry point whose group only resembles ours, if there is one."""
-    for point in (point for one in distributions() for point in one.entry_points):
+    """Return a sentence about an entry point in a group that resembles ours, or a damaged file."""
+    found = {metadata_path(one): entry_points_of(one) for one in distributions()}
+    for point in (point for points in found.values() for point in points or ()):
         group = point.group.lower()
         if point.group == GROUP or name not in (None, point.name):
             continue
@@ -216,4 +233,5 @@ def _misplaced(name: str | None = None) -> str:
                 f". {_distribution(point)} has the entry point {point.name!r} in the group "
                 f"{point.group!r}: write [project.entry-points.{GROUP}], and install it again"
             )
-    return ""
+    damaged = [path for path, points in found.items() if points is None]
+    return "".join(f". {path}/entry_points.txt is damaged: install that again" for path in damaged)

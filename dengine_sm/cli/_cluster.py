@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -94,6 +95,8 @@ def up(
     """Run the servers of a log and some nodes on this host, until SIGTERM or Ctrl-C."""
     from dengine_sm.cli._local_cluster import LocalCluster
 
+    if nodes and hasattr(sys, "frozen"):  # `sys.executable` would run this program again
+        raise click.UsageError("a frozen program has no interpreter for the nodes; use --nodes 0")
     if len(backends) not in (0, 1, nodes):
         raise click.UsageError(
             f"--backend is given {len(backends)} times for {nodes} nodes; expected once for all, "

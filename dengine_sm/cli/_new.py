@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 import shlex
-from importlib.metadata import entry_points, version
 from importlib.resources import files
 from pathlib import Path
 from string import Template
 
 import click
 
-from dengine_sm._base.installation import install_command
+from dengine_sm._base.installation import install_command, installed_entry_points
+from dengine_sm._base.version import VERSION
 from dengine_sm.cli._app import command
 from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._output import print_json
@@ -59,7 +59,7 @@ def new(
     """
     if not re.fullmatch("[a-z][a-z0-9]*(-[a-z0-9]+)*", name):
         raise click.UsageError(f"name {name!r}: expected small letters and digits, as in my-shop")
-    if name in entry_points(group="dengine_sm").names:
+    if name in installed_entry_points("dengine_sm").names:
         raise click.UsageError(f"name {name!r}: an installed plugin has it")
     if is_engine and kind == "custom":
         raise click.UsageError("expected only one of --engine and --kind custom")
@@ -86,7 +86,7 @@ def new(
         "module": module,
         "title": title,
         "plugin": module if plugin else f"{module}:{title}",
-        "version": version("dengine-sm"),
+        "version": VERSION,
     }
     with storage_errors(directory, "create"):
         directory.mkdir(parents=True, exist_ok=may_exist)
