@@ -130,7 +130,9 @@ def subject_for(request: pytest.FixtureRequest, subject: Subject) -> Subject:
     if reason := cls.known_failures.get(request.function.__name__):
         request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
     declared = cls
-    if name := "installed" in request.fixturenames and request.config.getoption("--state-machine"):
+    if name := "installed" in request.fixturenames and request.config.getoption(
+        "--dengine-sm-state-machine"
+    ):
         factory = find(Backend, name).factory
         declared = factory if isinstance(factory, OldFactory) else cls
     if clause == "SNAP-4" and declared.keeps_state_in_memory:

@@ -1,9 +1,12 @@
-"""The pytest plugin of the conformance kit. Every pytest run imports it: it loads the kit late."""
+"""The pytest plugin of the conformance kit.
+
+The pytest of every project imports it, so it loads the kit late, and its options have a prefix.
+"""
 
 from __future__ import annotations
 
 import os
-import secrets
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
@@ -14,56 +17,98 @@ if TYPE_CHECKING:
     from dengine_sm.conformance._harness.fork_server import ForkServer
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the kit's options."""
+def _options() -> dict[str, dict[str, Any]]:
+    """Return the settings of each option, by its released spelling."""
+
+    def repeatable(metavar: str, text: str) -> dict[str, Any]:
+        return {"metavar": metavar, "action": "append", "default": [], "help": text}
+
+    return {
+        "--state-machine": {
+            "metavar": "NAME",
+            "help": "backend or MODULE:CLASS that `pytest --pyargs dengine_sm.conformance` checks",
+        },
+        "--state-machine-option": repeatable("K=V", "an option of that backend; repeatable"),
+        "--commit-log": {"metavar": "NAME", "help": "set by `dengine-sm conformance --log`"},
+        "--commit-log-option": repeatable("K=V", "an option of that log; repeatable"),
+        "--backup-target": {"metavar": "URL", "help": "set by `dengine-sm conformance`"},
+        "--commit-log-made": repeatable("NAME", "a scratch log or backup, for the report"),
+        "--conformance-profile": {
+            "choices": ["quick", "standard", "deep"],
+            "default": "quick",
+            "help": "how hard to try (default: quick)",
+        },
+        "--conformance-seed": {
+            "metavar": "N",
+            "type": lambda text: str(int.from_bytes(os.urandom(4))) if text == "random" else text,
+            "help": "like --hypothesis-seed, for the kit alone; a number, or 'random'",
+        },
+        "--conformance-timeout": {
+            "metavar": "SECONDS",
+            "type": _seconds,
+            "help": "end the run with a finding if one call of the plugin takes this long",
+        },
+        "--conformance-json": {"metavar": "FILE", "help": "write the result for NAME as JSON"},
+        "--conformance-report": {"metavar": "FILE", "help": "write it as an HTML page"},
+    }
+
+
+def _prefixed(released: str) -> str:
+    return "--dengine-sm-" + released[2:].removeprefix("conformance-")
+
+
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    """Add the kit's options; with both spellings if the project loads this module by its name."""
     group = parser.getgroup("dengine_sm", "dengine_sm conformance kit")
+    for released, settings in _options().items():
+        others = [released] if pluginmanager.has_plugin(__name__) else []
+        group.addoption(_prefixed(released), *others, **settings)
 
-    def repeatable(flag: str, metavar: str, text: str) -> None:
-        group.addoption(flag, metavar=metavar, action="append", default=[], help=text)
 
-    group.addoption(
-        "--state-machine",
-        metavar="NAME",
-        help="backend or MODULE:CLASS that `pytest --pyargs dengine_sm.conformance` checks",
-    )
-    repeatable("--state-machine-option", "K=V", "an option of that backend; repeatable")
-    group.addoption("--commit-log", metavar="NAME", help="set by `dengine-sm conformance --log`")
-    repeatable("--commit-log-option", "K=V", "an option of that log; repeatable")
-    group.addoption("--backup-target", metavar="URL", help="set by `dengine-sm conformance`")
-    made = "a scratch log or backup that was made before the run, for the report"
-    repeatable("--commit-log-made", "NAME", made)
-    group.addoption(
-        "--conformance-profile",
-        choices=["quick", "standard", "deep"],
-        default="quick",
-        help="how hard to try (default: quick)",
-    )
-    group.addoption(
-        "--conformance-seed",
-        metavar="N",
-        type=lambda text: str(secrets.randbits(32)) if text == "random" else text,
-        help="like --hypothesis-seed, for the kit alone; a number, or 'random'",
-    )
-    limit = "end the run with a finding if one call of the plugin takes this long"
-    group.addoption("--conformance-timeout", metavar="SECONDS", type=_seconds, help=limit)
-    group.addoption("--conformance-json", metavar="FILE", help="write the result for NAME as JSON")
-    group.addoption("--conformance-report", metavar="FILE", help="write it as an HTML page")
+@pytest.hookimpl(wrapper=True)
+def pytest_load_initial_conftests(
+    early_config: pytest.Config, parser: pytest.Parser, args: list[str]
+) -> Any:
+    """Add the released spellings that are given, and that the project does not know.
+
+    One that is not given stays free, because a `conftest.py` may still add it during collection.
+    """
+
+    def unknown() -> dict[str, dict[str, Any]]:
+        known, flags = parser.parse_known_and_unknown_args(args)
+        given = {word.partition("=")[0] for word in (*flags, *known.file_or_dir)}
+        return {released: one for released, one in _options().items() if released in given}
+
+    is_any_given = bool(unknown())
+    result = yield
+    if is_any_given and (free := unknown()):
+        for released, settings in free.items():
+            dest = _prefixed(released)[2:].replace("-", "_")
+            parser.getgroup("dengine_sm").addoption(released, dest=dest, **settings)
+        # pytest has taken their values for paths, and so has not looked into `testpaths`.
+        early_config.known_args_namespace.file_or_dir = parser.parse_known_args(args).file_or_dir
+        early_config.pytest_load_initial_conftests(early_config)
+    return result
 
 
 def _seconds(text: str) -> float:
     if not 0 < float(text) < 10**6:
-        raise pytest.UsageError(f"--conformance-timeout: expected 0 < SECONDS < 1e6, not {text}")
+        raise pytest.UsageError(f"--dengine-sm-timeout: expected 0 < SECONDS < 1e6, not {text}")
     return float(text)
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Report on the plugin that is named."""
-    if config.getoption("--conformance-timeout"):
+    for released in _options():  # `getoption` finds these unless the project has such an option
+        setattr(config.option, released, config.getoption(_prefixed(released)))
+    if config.getoption("--dengine-sm-timeout"):
         from dengine_sm.conformance._harness.watchdog import TERMINAL
 
         config.stash[TERMINAL] = os.dup(2)
         config.add_cleanup(lambda: os.close(config.stash[TERMINAL]))
-    is_named = any(map(config.getoption, ["--state-machine", "--commit-log", "--backup-target"]))
+    subjects = "state-machine", "commit-log", "backup-target"
+    is_named = any(config.getoption(f"--dengine-sm-{one}") for one in subjects)
     if is_named and not hasattr(config, "workerinput"):
         from dengine_sm.conformance._report import Reporter
         from dengine_sm.errors import DEngineError
@@ -76,9 +121,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
-    """Give each failed check of `--backup-target` a finding, without the secrets of the URL."""
+    """Give each failed check of a backup target a finding, without the secrets of the URL."""
     report = yield
-    if report.failed and call.excinfo and (url := item.config.getoption("--backup-target")):
+    url = item.config.getoption("--dengine-sm-backup-target")
+    if report.failed and call.excinfo and url:
         from dengine_sm.conformance._report import add_finding
 
         add_finding(report, call.excinfo.value, url)
@@ -86,10 +132,13 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: Any) -> Any:
-    """Collect the checks of the application that `--state-machine` names."""
+    """Add the kit's fixtures, and collect the checks of the application that is named."""
+    plugins = collector.config.pluginmanager
+    if f"{__package__}._harness" in sys.modules and not plugins.has_plugin("dengine_sm.fixtures"):
+        plugins.register(_Fixtures(), "dengine_sm.fixtures")
     if name != "TestApplication" or getattr(obj, "__module__", "") != f"{__package__}.test_backend":
         return None
-    backend = collector.config.getoption("--state-machine")
+    backend = collector.config.getoption("--dengine-sm-state-machine")
     tests = obj.with_checks_for(backend) if backend else None
     if tests is None:
         return []
@@ -105,7 +154,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         stats = terminalreporter.stats
         for report in (*stats.get("passed", ()), *stats.get("failed", ())):
             properties = getattr(report, "user_properties", ())
-            for value in (value for key, value in properties if key == name):
+            is_ours = {"clause", "reproduce"} <= {key for key, _ in properties}
+            for value in (value for key, value in properties if is_ours and key == name):
                 yield report.nodeid.split("::")[-2], dict(properties).get("clause"), value
 
     def section(title: str, lines: list[str], *advice: str, yellow: bool = True) -> None:
@@ -141,21 +191,25 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     )
 
 
-@pytest.fixture(scope="session")
-def conformance_server(pytestconfig: pytest.Config) -> Iterator[Callable[..., ForkServer]]:
-    """Return a function that gives the fork server for a subject, and starts it if need be."""
-    from dengine_sm.conformance._harness.fork_server import ForkServer
+class _Fixtures:
+    """Registered once the kit is imported, so that they hide no fixture of another project."""
 
-    with ExitStack() as stack:
-        servers: dict[str, ForkServer] = {}
+    @pytest.fixture(scope="session")
+    @staticmethod
+    def conformance_server(pytestconfig: pytest.Config) -> Iterator[Callable[..., ForkServer]]:
+        """Return a function that gives the fork server for a subject, and starts it if need be."""
+        from dengine_sm.conformance._harness.fork_server import ForkServer
 
-        def server(load: Any) -> ForkServer:
-            if str(load) not in servers:
-                stack.close()  # one at a time: the tests of a class come together
-                servers.clear()
-                started = ForkServer(load, f"{__package__}._suite")  # it imports every check
-                started.timeout_s = pytestconfig.option.conformance_timeout or started.timeout_s
-                servers[str(load)] = stack.enter_context(closing(started))
-            return servers[str(load)]
+        with ExitStack() as stack:
+            servers: dict[str, ForkServer] = {}
 
-        yield server
+            def server(load: Any) -> ForkServer:
+                if str(load) not in servers:
+                    stack.close()  # one at a time: the tests of a class come together
+                    servers.clear()
+                    started = ForkServer(load, f"{__package__}._suite")  # it imports every check
+                    started.timeout_s = pytestconfig.option.dengine_sm_timeout or started.timeout_s
+                    servers[str(load)] = stack.enter_context(closing(started))
+                return servers[str(load)]
+
+            yield server
