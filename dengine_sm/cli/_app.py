@@ -13,7 +13,9 @@ from typing import Any, TypeVar
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._base.version import VERSION
 from dengine_sm.cli import _exit_codes, _index
+from dengine_sm.cli._terminal import escape_terminals
 from dengine_sm.cli._types import as_typed
 from dengine_sm.errors import ConfigError, DEngineError, PluginError, StorageLockedError
 
@@ -50,7 +52,8 @@ class CommandGroup(click.Group):
             if isinstance(exc, StorageLockedError):
                 text += ". Stop it, or use a copy: dengine-sm restore DIRECTORY --target COPY"
             lines = map(inputs.printable, f"error: {text}".split("\n"))
-            click.echo("\n".join(lines), err=True)
+            # Later lines are indented, so that a machine's text cannot pass for a line of the log.
+            click.echo(re.sub("\n(?! )", "\n  ", "\n".join(lines)), err=True)
             ctx.exit(_exit_codes.for_error(exc))
         except KeyboardInterrupt:
             click.echo("interrupted", err=True)
@@ -164,13 +167,17 @@ def example(*lines: str) -> str:
     + "\n\b\nExit codes:\n"
     + "".join(f"{code:>5}  {meaning}\n" for code, meaning in _exit_codes.MEANINGS.items()),
 )
-@click.version_option(package_name="dengine-sm", prog_name="dengine-sm")
+@click.version_option(VERSION, prog_name="dengine-sm")
 def main() -> None:
     """Write, test and run a replicated state machine.
 
     --target names the data: a directory, the URL of a log, a backup, a .toml file, or HOST:PORT.
     If a server requires authentication, set DENGINE_SM_TOKEN to a token.
     """
+    ctx = click.get_current_context()
+    if ctx.invoked_subcommand in _index.MODULES:  # a plugin's command may want colors
+        ctx.color = True  # or click would remove escape sequences from what a pipe gets
+        escape_terminals()
 
 
 def command(

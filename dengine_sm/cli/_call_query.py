@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -13,6 +14,7 @@ from dengine_sm.cli._app import command
 from dengine_sm.cli._ask import Ask, node_options, visitor_option
 from dengine_sm.cli._output import json_fields, print_json
 from dengine_sm.cli._target import Use, json_option
+from dengine_sm.cli._terminal import terminal_of
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import ClientError, UnsupportedError
 
@@ -27,19 +29,61 @@ def _utf8(word: str) -> str:
         raise ValueError(f"expected text in UTF-8, observed {os.fsencode(word)!r:.80}") from None
 
 
-@command("dengine-sm call", "dengine-sm call reserve order-1 chair 3 keep=10m")
+@command(
+    "dengine-sm call",
+    "dengine-sm call reserve order-1 chair 3 keep=10m",
+    "dengine-sm call - < command.bin",
+)
 @click.argument("name", default="", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
 @node_options(Use.WRITE)
 @visitor_option(runs_code=True)
 def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
-    """Run a command or query of an application.
+    """Run a command or query of an application, or a command of a custom state machine.
 
     Prints its result as JSON. Without NAME, it lists what there is. Give arguments in order, or as
     `name=value`; durations as 10m, 2h or 1.5s; lists, dicts and records as JSON. Negative
     numbers need their name, or `--` before the arguments.
+
+    For a custom machine, NAME is the whole command, or `-` to read it from stdin, and the answer
+    is printed as it is.
     """
-    click.echo(ask(lambda client: client.call(name, *arguments)))
+
+    async def run(client: Client) -> str | bytes:
+        try:
+            return await client.call(name, *arguments)
+        except ClientError as exc:
+            if exc.code not in ("NOT_FOUND", "PERMISSION_DENIED") or not await _is_custom(client):
+                raise
+        if arguments or not name:
+            raise UnsupportedError(
+                "a custom machine takes its command as one word, in quotes, or as - from stdin"
+            )
+        (result,) = await client.apply([sys.stdin.buffer.read() if name == "-" else name.encode()])
+        if not result.succeeded:
+            reason = (result.value or b"").decode(errors="backslashreplace")
+            text = f"the command was rejected: {reason}".removesuffix(": ")
+            raise ClientError(text, code="INVALID_ARGUMENT")
+        return result.value or b""
+
+    _print(ask(run))
+
+
+async def _is_custom(client: Client) -> bool:
+    """Ask the node; a key-value store would take the bytes for a command of its own."""
+    from dengine_sm.api import node_pb2 as pb
+
+    path = "/dengine_sm.v1.NodeService/ApplyInSession"
+    question = pb.ApplyInSessionRequest(sequence=1)  # without a session, it commits nothing
+    with suppress(ClientError):
+        answer = await client.servers.call(path, question, pb.ApplyInSessionResponse, writes=False)
+        return answer.result.outcome == pb.OUTCOME_APPLIED
+    return False
+
+
+def _print(answer: str | bytes) -> None:
+    """Print an application's result, which is JSON, as a line; a pipe gets bytes as they are."""
+    click.echo(answer, nl=isinstance(answer, str) or bool(terminal_of(sys.stdout)))
 
 
 @command(
@@ -82,9 +126,7 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
             raise refusal or exc from None
 
     answer = ask(run)
-    if isinstance(answer, str):
-        click.echo(answer)  # an application's result is JSON already
-    elif as_json:
+    if as_json and isinstance(answer, bytes):
         print_json(json_fields(answer=answer))
     else:
-        click.echo(answer, nl=sys.stdout.isatty())
+        _print(answer)

@@ -22,6 +22,7 @@ from dengine_sm.cli._ask import Ask
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._output import print_json, progress_display
 from dengine_sm.cli._target import json_option
+from dengine_sm.cli._terminal import terminal_of
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
 from dengine_sm.log._envelopes import Envelope
@@ -109,7 +110,7 @@ def history(
             task = progress.add_task("reading", total=None)
             found = _commits(log_range, scratch, filters, lambda size: progress.advance(task, size))
             if not limit:
-                if sys.stdout.isatty():
+                if terminal_of(sys.stdout):
                     progress.live.stop()  # the lines show the progress
                 _print(found, zone, as_json)
                 return

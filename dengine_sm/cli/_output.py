@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import base64
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, redirect_stderr
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn
@@ -14,6 +15,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.json_text import dumps
 from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._terminal import escaping, terminal_of
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -71,13 +73,16 @@ def progress_display(*, counts_bytes: bool = True) -> Iterator[Progress]:
     from rich import progress
     from rich.console import Console
 
-    console = Console(stderr=True)
+    console = Console(file=terminal_of(sys.stderr), stderr=True)
     amount = progress.DownloadColumn() if counts_bytes else progress.MofNCompleteColumn()
     columns = progress.BarColumn(), amount, progress.TimeElapsedColumn()
     shown = progress.Progress(
         "{task.description}", *columns, console=console, transient=True, redirect_stdout=False
     )
-    with shown if console.is_terminal else nullcontext():
+    with ExitStack() as stack:
+        if console.is_terminal:
+            stack.enter_context(shown)
+            stack.enter_context(redirect_stderr(escaping(sys.stderr)))  # rich has put its own there
         yield shown
 
 

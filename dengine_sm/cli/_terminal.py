@@ -1,0 +1,57 @@
+"""Escapes what a command prints to a terminal: any value, error or warning may be a machine's."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import re
+import sys
+import traceback
+from typing import Any, TextIO
+
+from dengine_sm._base import inputs
+
+
+class _Escaping(io.BufferedIOBase):
+    """Passes on text, line breaks and tabs. It denies being a terminal, so nothing adds colors."""
+
+    def __init__(self, terminal: TextIO, encoding: str) -> None:
+        self.terminal = terminal
+        self._decode = codecs.getincrementaldecoder(encoding)("backslashreplace").decode
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self.terminal.fileno()
+
+    def write(self, data: Any) -> int:
+        text = self._decode(data)
+        self.terminal.write(re.sub("[^\n\t -~]+", lambda found: inputs.printable(found[0]), text))
+        return len(data)
+
+    def flush(self) -> None:
+        self.terminal.flush()
+
+
+def escaping(terminal: TextIO) -> TextIO:
+    """Return a stream that writes text and bytes to a terminal, without control characters."""
+    encoding = terminal.encoding or "utf-8"
+    buffer: Any = _Escaping(terminal, encoding)
+    return io.TextIOWrapper(buffer, encoding, "backslashreplace", write_through=True)
+
+
+def terminal_of(stream: TextIO) -> TextIO | None:
+    """Return the terminal that an `escaping` stream writes to; None for any other stream."""
+    buffer = getattr(stream, "buffer", None)
+    return buffer.terminal if isinstance(buffer, _Escaping) else None
+
+
+def escape_terminals() -> None:
+    """Escape standard output and error where they are terminals, until the process ends."""
+    if sys.stdout and sys.stdout.isatty():
+        sys.stdout = escaping(sys.stdout)
+    if sys.stderr and sys.stderr.isatty():
+        sys.stderr = escaping(sys.stderr)
+        if sys.excepthook is sys.__excepthook__:  # it has colors since Python 3.13
+            sys.excepthook = traceback.print_exception
