@@ -118,6 +118,28 @@ def test_a_text_is_parsed_and_shown_without_its_password(given, kind, text, monk
     assert "hunter2" not in f"{found} {found!r}"
 
 
+@pytest.mark.parametrize(
+    ("authority", "value", "expected"),
+    [
+        ("app:${V}@db", "ab/cd+ef==", "app:ab%2Fcd%2Bef%3D%3D@db"),
+        ("app:${V}@db", "a@b:c?d#e,f [ü]", "app:a%40b%3Ac%3Fd%23e%2Cf%20%5B%C3%BC%5D@db"),
+        ("app:${V}@db", "a%2Fb%2f50%%zz%4", "app:a%2Fb%2f50%25%25zz%254@db"),
+        ("app:${V}@db", "${V}\n", "app:%24%7BV%7D@db"),
+        ("${V}@db", "me@corp:a/b", "me%40corp:a%2Fb@db"),
+        ("app:pw@${V}", "[::1]:5432,db", "app:pw@[::1]:5432,db"),
+        ("${V}", "app:pw@db:5432", "app:pw@db:5432"),
+        ("${V},app:pw@b", "app:pw@a", "app:pw@a,app:pw@b"),
+    ],
+)
+def test_a_variable_is_percent_encoded_in_the_login(authority, value, expected, monkeypatch):
+    monkeypatch.setenv("V", value)
+
+    text = parse(f"postgresql://{authority}/shop").text
+
+    assert text == f"postgresql://{expected}/shop"
+    assert parse(text).text == text
+
+
 @pytest.mark.parametrize("address", ADDRESSES)
 def test_the_address_of_a_database_never_becomes_a_directory(address, caplog):
     places = [

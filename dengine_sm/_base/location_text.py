@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
+from urllib.parse import quote
 
 from dengine_sm._base import inputs
 from dengine_sm._base.log_once import warn_once
@@ -58,10 +59,20 @@ def expanded(text: str) -> str:
 
 
 def _expanded_url(url: str) -> str:
-    """Expand `${NAME}` in the login and the host. A path so named may have data already."""
+    """Expand `${NAME}` in the login and the host. A path so named may have data already.
+
+    A value in the login is percent-encoded, except for a valid `%XX`.
+    """
 
     def value(found: re.Match[str]) -> str:
-        return os.environ.get(found[1]) or found[0]
+        if not (text := os.environ.get(found[1])):
+            return found[0]
+        if not re.match("[^,?]*@", found.string[found.end() :]):  # in a host
+            return text
+        # Before the login's colon, a variable may hold both the user and the password.
+        is_password = ":" in found.string[: found.start()].rpartition(",")[2]
+        encoded = quote(os.fsencode(inputs.one_line(text)), safe="" if is_password else ":")
+        return re.sub("%25(?=[0-9A-Fa-f]{2})", "%", encoded)
 
     scheme, _, rest = url.partition("://")
     authority, slash, path = rest.partition("/")
