@@ -279,7 +279,7 @@ class ServerSection:
     max_request_bytes: int = attrs.field(default=4 << 20, validator=ge(1024))
     """Largest request. Each keeps the others waiting, in proportion to its size."""
     max_answer_bytes: int = attrs.field(default=20 << 20, validator=ge(1024))
-    """Largest answer; a scan is cut at a fifth of it."""
+    """Largest answer to a read, not to a command; a scan is cut at a fifth of it."""
     tls_cert: str = attrs.field(default="", metadata=_FILE)
     """File with the certificate that clients see; switches TLS on, together with `tls_key`."""
     tls_key: str = attrs.field(default="", metadata=_FILE)
