@@ -18,7 +18,7 @@ from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.errors import ConfigError, CorruptionError, SnapshotError
 from dengine_sm.log._header import Found, check_place, find_header, place_of
 from dengine_sm.log._local_metadata import LocalMetadata, readable
 from dengine_sm.log._optional import SupportsIdentity, SupportsLogStore
@@ -40,6 +40,8 @@ from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0
+_COMPARED_SNAPSHOTS = 8
+"""How far back a divergence is looked for; a node remembers as many comparisons."""
 
 
 @contextmanager
@@ -91,7 +93,7 @@ class OnServers:
         self._manifest, self._fetched = SnapshotManifest(store, self._retry), scratch / "fetched"
         self.identity, self.term = self._run(store.open(identity))
         self.name, self._may_be_filling = store.name, may_be_filling
-        self.is_sealed, self.divergence = False, ""
+        self.is_sealed = False
         """What reading up to the log's end has found."""
         self.refresh()
         if place_of(store) and (header := self._header()):
@@ -161,7 +163,18 @@ class OnServers:
             {"node": readable(name), "address": address, "unread_messages": max(0, self._tail - at)}
             for name, address, at, _ in self.nodes()
         ]
-        return {**self._call("describe the log", self._store.describe), "nodes": nodes}
+        alarm = {"divergence": divergence} if (divergence := self._divergence()) else {}
+        return {**self._call("describe the log", self._store.describe), "nodes": nodes, **alarm}
+
+    def _divergence(self) -> str:
+        """Return how the replicas differed when last compared, which may precede a snapshot."""
+        for start in [*self._positions][-_COMPARED_SNAPSHOTS:]:
+            decoder = self._decoder(start)
+            with suppress(PurgedError, CorruptionError):  # a later start may do
+                for records in self._records(decoder.position.sequence):
+                    decoder.read(records)
+                return decoder.divergence
+        return ""
 
     def starts(self) -> list[LogId]:
         """Return the published snapshots that the log reaches."""
@@ -195,11 +208,13 @@ class OnServers:
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after a start."""
+        decoder = self._decoder(start)
+        for records in self._records(decoder.position.sequence):
+            yield from (one.entries for one in decoder.read(records) if type(one) is Committed)
+
+    def _decoder(self, start: LogId) -> RecordDecoder:
         position, clock = self._positions[start], LogClock(SystemClock())
-        counting = RecordDecoder(position, position.index + 1, self.term, "", clock, {})
-        for records in self._records(position.sequence):
-            yield from (one.entries for one in counting.read(records) if type(one) is Committed)
-        self.divergence = counting.divergence
+        return RecordDecoder(position, position.index + 1, self.term, "", clock, {})
 
     def _records(self, after: int) -> Iterator[Sequence[Record]]:
         place = Place(after)

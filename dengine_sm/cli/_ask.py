@@ -48,6 +48,8 @@ class Ask:
     tls_files: tuple[str | None, str | None, str | None]
     has_read_copy: bool = False
     """Whether the files of a directory or a backup have answered, and no running node."""
+    has_started_node: bool = False
+    """Whether a temporary node has answered."""
 
     def __call__(
         self, call: Callable[[Client], Awaitable[T]], question: Question | None = None, /
@@ -67,7 +69,7 @@ class Ask:
             self.target, self.use, self.machine, self.runs_code, self.timeout_s, question
         )
         async with node as reached:
-            self.has_read_copy = reached.is_copy
+            self.has_read_copy, self.has_started_node = reached.is_copy, reached.is_temporary
             if reached.answer is not None:
                 return cast("T", reached.answer)
             return await self._talk(call, reached.address)

@@ -59,7 +59,6 @@ class Inspection:
         machine = with_live_checks(machine, {one.name for one in members})
         if (log := self._log) is None:
             return position | {"entries": entries, "machine": machine}
-        divergence = log.divergence
         since = shown(log.oldest.time_ms) if log.oldest.time_ms else None
         return {
             "name": VISITOR,
@@ -75,7 +74,7 @@ class Inspection:
             "history": {"position": log.oldest.index, "since": since},
             "failure": None,
             "backup": None,
-            "shared_log": log.describe() | ({"divergence": divergence} if divergence else {}),
+            "shared_log": log.describe(),
             "machine": machine,
         }
 
