@@ -345,6 +345,7 @@ def test_backends_lists_the_targets():
 def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
     others = discovery.installed_entry_points(plugins.GROUP).select(name="file")
     monkeypatch.setattr(discovery, "installed_entry_points", lambda group: others)
+    monkeypatch.setattr(discovery, "find_spec", lambda module: None)
 
     with pytest.raises(BackendNotFoundError, match=r"pip install .*plugins/dengine-sm-s3"):
         open_target("s3://bucket/shop")

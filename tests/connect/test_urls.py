@@ -358,5 +358,6 @@ def test_a_wrong_url_is_refused_without_its_password(url, where, cause):
 def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
     points = discovery.installed_entry_points("dengine_sm").select(name="file")
     monkeypatch.setattr(discovery, "installed_entry_points", lambda _: points)
+    monkeypatch.setattr(discovery, "find_spec", lambda module: None)
     with pytest.raises(PluginError, match=r"pip install .*plugins/dengine-sm-postgres"):
         connect(Counter, "postgresql+psycopg://here/shop")
