@@ -73,7 +73,7 @@ def progress_display(*, counts_bytes: bool = True) -> Iterator[Progress]:
     from rich import progress
     from rich.console import Console
 
-    console = Console(file=terminal_of(sys.stderr), stderr=True)
+    console = Console(file=terminal_of(sys.stderr) or sys.stderr)
     amount = progress.DownloadColumn() if counts_bytes else progress.MofNCompleteColumn()
     columns = progress.BarColumn(), amount, progress.TimeElapsedColumn()
     shown = progress.Progress(

@@ -93,3 +93,9 @@ def test_call_opens_the_directory_of_a_stopped_custom_machine(tmp_path):
 
 def test_call_sends_nothing_to_a_key_value_store(store):
     assert "is no Machine" in cli("call", "add 2", *store, code=5).stderr
+
+
+def test_a_progress_bar_can_be_forced_into_a_pipe(store):
+    result = cli("get", "key", *store, env={"FORCE_COLOR": "1", "TERM": "xterm"})
+
+    assert "\x1b[?25h" in result.stderr
