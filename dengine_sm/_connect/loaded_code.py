@@ -7,9 +7,11 @@ import sys
 import sysconfig
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING
+from zipimport import zipimporter
 
 if TYPE_CHECKING:
     from dengine_sm.application._model.definition import MachineClass
@@ -37,9 +39,9 @@ def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) 
         top = name.partition(".")[0]
         with suppress(AttributeError, KeyError, OSError, TypeError):  # it has no file
             file = object.__getattribute__(module, "__dict__")["__file__"]  # loads no lazy module
-            is_library = file.startswith(standard) or "-packages/" in file
+            is_library = file.startswith(standard) or "-packages/" in file or _is_frozen()
             if top == package or not (is_library or top in (*MAIN, "dengine_sm")):
-                modules[MAIN[0] if name in MAIN else name] = digest(Path(file).read_bytes())
+                modules[MAIN[0] if name in MAIN else name] = digest(_source_in(file))
     # The fields may come from an installed library. A notebook's cell has no file to compare, so
     # each run of it counts as an edit.
     is_known = is_file(defined_at) and (MAIN[0] if package in MAIN else cls.__module__) in modules
@@ -56,7 +58,28 @@ def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
 
 def is_file(defined_at: str) -> bool:
     """Tell whether a class was defined in a file, and not in a notebook's cell or the like."""
-    return os.path.isfile(defined_at.rpartition(":")[0])
+    path = Path(defined_at.rpartition(":")[0])
+    return _is_frozen() or any(map(os.path.isfile, (path, *path.parents)))  # or in a zip file
+
+
+def _source_in(file: str) -> bytes:
+    """Read a module's file, also in a zip file; an executable stands for all that it contains."""
+    if _is_frozen():
+        return _executable_digest()
+    with suppress(NotADirectoryError):
+        return Path(file).read_bytes()
+    with suppress(ImportError):
+        return zipimporter(os.path.dirname(file)).get_data(file)
+    raise FileNotFoundError(file)
+
+
+def _is_frozen() -> bool:
+    return hasattr(sys, "frozen")  # PyInstaller and its like set this
+
+
+@cache
+def _executable_digest() -> bytes:
+    return sha256(Path(sys.executable).read_bytes()).digest()
 
 
 def program_names(machine: MachineClass) -> list[str]:
@@ -84,7 +107,7 @@ def _classes_of(machine: type) -> Iterator[str]:
         if not is_ours and any(not name.startswith("__") for name in members):
             source = b""
             with suppress(KeyError, OSError, TypeError):  # it has no file
-                source = Path(vars(sys.modules[cls.__module__])["__file__"]).read_bytes()
+                source = _source_in(vars(sys.modules[cls.__module__])["__file__"])
             yield f"{cls.__qualname__}@{digest(source)}"
 
 

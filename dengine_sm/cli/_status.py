@@ -39,6 +39,8 @@ def _status(ask: Ask) -> dict[str, Any]:
         found["machine"] = _visit.with_starting_nodes(found["machine"], ask.target)
     if ask.has_read_copy:
         return _visit.of_copy(found, ask.target.data())
+    if ask.has_started_node:  # it has read the log only from the newest snapshot on
+        found["shared_log"] = _visit.describe(ask.target, "")["shared_log"] | found["shared_log"]
     return _visit.without_visitor(found)
 
 
