@@ -20,6 +20,7 @@ from dengine_sm._connect.host_part import HostPart
 from dengine_sm._connect.processes import LiveProcesses
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.start_failures import not_deployed
+from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import DataLossError
@@ -71,6 +72,8 @@ class NodeRunner:
         """The identity of the log at the URL, which this process remembers in place of a disk."""
         self._sockets: dict[Path, tuple[int, int] | None] = {}
         """The socket files of the running node, as it has made them."""
+        self._checked: dict[tuple[str, str], MachineSource] = {}
+        """A standby builds a node for each try of the lock, and must not repeat the trial run."""
 
     def note_data(self) -> None:
         """Remember which data a node has served, in this process or in another."""
@@ -108,6 +111,7 @@ class NodeRunner:
             known_log=self._known_log,
             head_start=self._head_start,
             on_applied=sockets.on_applied,
+            checked=self._checked,
         )
         node, servers = build_as(role, self.builder()), list[NodeServer]()
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock

@@ -7,6 +7,7 @@ from typing import Protocol
 
 import attrs
 
+from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import StateMachine
 from dengine_sm.entries import EntryBlock
@@ -53,6 +54,8 @@ class Role:
     """Is asked once the directory is locked."""
     on_applied: Callable[[CommitLog, EntryBlock], None] | None = None
     """Is called with the entries of each applied chunk."""
+    checked: dict[tuple[str, str], MachineSource] | None = None
+    """The sources of this machine that the loader has checked, by backend and storage."""
 
 
 DEFAULT_ROLE = Role()
