@@ -234,6 +234,8 @@ class SnapshotStore:
         """Return an empty directory for a snapshot to be written into."""
         path = self.directory / f"{name}.new"
         with storage_errors(path, "create"):
+            if self.directory.parent.is_dir():  # it may have been deleted to make room
+                make_directory(self.directory)
             remove_directory(path)
             path.mkdir()
         return path

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -37,7 +38,7 @@ from dengine_sm.log._retention import LEAST, covering, kept_count
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._trial_install import Trials
-from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, describe
 from dengine_sm.storage._machine import damage_in
 
 _POLL_S = 0.5
@@ -105,7 +106,7 @@ class Snapshotter:
         self._min_log_bytes = min_log_bytes
         self._on_damage = on_damage
         self._was_due = False
-        """Whether a snapshot was due when the node started, and none was taken since."""
+        """Whether a snapshot was due at the start, or was deleted, and none was taken since."""
         self._files = offered(log, SupportsLocalFiles)
         self._writing = manager.snapshotting
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -137,6 +138,8 @@ class Snapshotter:
             self._require_in_place()
             if damage := damage_in(self._manager.machine):  # an idle node would not notice
                 self._on_damage(damage)
+            if self.newest and not os.path.exists(self.newest.directory):
+                self._forget_deleted()
             if self._manager.is_rebuilding or self._writing.locked() or not self._is_due():
                 continue
             try:
@@ -162,7 +165,11 @@ class Snapshotter:
             self._files.require_in_place()
 
     async def pay_off(self) -> None:
-        """Take a snapshot that has been due since the start; short runs would never get to it."""
+        """Before a stop, replace a deleted snapshot, or take one that was due at the start.
+
+        Short runs would never get to the latter.
+        """
+        self._forget_deleted()
         if self._was_due and not self._manager.is_rebuilding:
             async with self._writing:
                 pass  # it may be under way
@@ -205,6 +212,16 @@ class Snapshotter:
             if self.newest is newest:
                 logger.warning("this snapshot is not used: %s", exc)
                 self.newest = None
+
+    def _forget_deleted(self) -> None:
+        """Have another snapshot taken if files of the newest are gone; a shared log has a copy."""
+        if (newest := self.newest) is None or self._log.is_shared:
+            return
+        with suppress(SnapshotError, StorageError):
+            if describe(newest.directory).size_bytes >= newest.size_bytes:
+                return
+        logger.warning("%s: was deleted while the node ran", newest.directory)
+        self.newest, self._was_due = None, True
 
     def _is_due(self) -> bool:
         if self.index < self._required:
