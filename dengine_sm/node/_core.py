@@ -235,7 +235,9 @@ class NodeCore:
         check_log(type(self.log).__name__, self.log, is_open=True)
         await in_thread(self._store.open)
         await in_thread(self.snapshotter.open)
-        await self.manager.open(self.role.head_start())
+        await self.manager.open(head_start := self.role.head_start())
+        if self.manager.is_rebuilding and head_start is None:
+            self.snapshotter.note_start(self.manager.applied)
         if self.shared is None:
             self.cluster_id = await in_thread(self.directory.cluster_id)
         elif (identified := offered(self.shared, SupportsClusterId)) is not None:

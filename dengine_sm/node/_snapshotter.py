@@ -18,7 +18,7 @@ from dengine_sm._base.ticks import until_tick
 from dengine_sm._loader.capabilities import length_of
 from dengine_sm._loader.source import MachineSource, as_machine_sees, format_of
 from dengine_sm.config import HistorySection
-from dengine_sm.contract import SnapshotMetadata, StateMachine
+from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine
 from dengine_sm.errors import (
     CorruptionError,
     DEngineError,
@@ -95,6 +95,7 @@ class Snapshotter:
             retaining.count_retained = self._count_published
         self._stored = offered(log, SupportsStoredRetention)
         self._manager, self._trials = manager, Trials(source, manager, on_damage)
+        self._installed: LogId | None = None
         self._required = 0
         """A snapshot is due until one reaches this index."""
         self._is_stopping = False
@@ -125,6 +126,10 @@ class Snapshotter:
     def open(self) -> None:
         """Find the newest snapshot."""
         self.newest = next(iter(self._store.list()), None)
+
+    def note_start(self, installed: LogId | None) -> None:
+        """Note which snapshot the start has installed, and thereby verified."""
+        self._installed = installed
 
     async def run(self) -> None:
         """Take a snapshot whenever one is due; after a failure the log is kept."""
@@ -204,7 +209,7 @@ class Snapshotter:
 
     async def _forget_damaged(self) -> None:
         """Read the newest snapshot; without it, another one is due if the log was purged."""
-        if (newest := self.newest) is None:
+        if (newest := self.newest) is None or newest.metadata.last_included == self._installed:
             return
         try:
             await in_thread(newest.verify)
