@@ -40,6 +40,8 @@ class SnapshotExchange:
         if mark is None or not (mark.uploader == own or mark.precedes_version):
             return
         for _ in range(math.ceil(client.timeout_s)):  # a node that is gone counts for seconds
+            if not checksum:
+                break  # there is nothing to compare
             if len(mark.told) > 1 or index not in follower.decoder.marks:
                 break  # nothing more is noted of a mark that newer ones have displaced
             live = {one.name for one in await client.members()}

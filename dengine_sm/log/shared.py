@@ -374,7 +374,8 @@ class SharedLog:
 
     def skip_mark(self, index: int) -> None:
         """Tell the other nodes soon that this one takes no snapshot at a mark."""
-        if mark := self._follower.decoder.marks.get(index):
+        mark = self._follower.decoder.marks.get(index)
+        if mark is not None and self.node_name not in mark.told:
             mark.is_skipped = True
 
     def compare_snapshots(self, format: str) -> None:

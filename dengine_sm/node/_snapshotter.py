@@ -320,17 +320,20 @@ class Snapshotter:
             await self.skip_mark()
             settle(waiting, None)
             return
-        pinned = asyncio.Event()
+        pinned, index = asyncio.Event(), self._manager.applied.index
         task = self._spawn(self._take(pinned))
+        task.add_done_callback(lambda _: self._skip(index))  # unless it has told its checksum
         task.add_done_callback(lambda done: _hand_on(done, waiting))
         task.add_done_callback(lambda _: pinned.set())
         await pinned.wait()
 
     async def skip_mark(self) -> None:
         """Keep the node that uploads the snapshot from waiting for this one's checksum."""
-        log, machine = offered(self._log, SupportsSkippedMarks), self._manager.machine
-        if log is not None and machine is not None:
-            log.skip_mark(machine.last_applied().index)
+        self._skip(self._manager.applied.index)
+
+    def _skip(self, index: int) -> None:
+        if (log := offered(self._log, SupportsSkippedMarks)) is not None:
+            log.skip_mark(index)
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         task = asyncio.create_task(work)
