@@ -14,6 +14,7 @@ from dengine_sm._base.histogram import Durations
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.log._header import Applicant
 from dengine_sm.log._records import Position, Retention
+from dengine_sm.log._version_entries import Change
 from dengine_sm.log.store import LogStore
 
 
@@ -115,6 +116,12 @@ class SupportsVersions(Protocol):
 
     async def newest_published(self) -> SnapshotMetadata | None:
         """Ask which snapshot a node without data would install now."""
+
+    async def has_other_nodes(self) -> bool:
+        """Ask whether another node is live."""
+
+    async def version_entries(self) -> dict[int, Change]:
+        """Read to the end; return the version entries, by the index of the entry before each."""
 
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
         """Return when a published snapshot reaches a version entry, or this node has to take it."""

@@ -37,7 +37,7 @@ from dengine_sm.errors import CommitLogError, CorruptionError
 from dengine_sm.log._envelopes import with_envelopes
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log._replica_comparison import CHECKSUM_BYTES, divergence_in, require_agreement
-from dengine_sm.log._version_entries import VersionEntry
+from dengine_sm.log._version_entries import Change, VersionEntry, change_in
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, SnapshotMark
 from dengine_sm.log.store import Record
 
@@ -267,6 +267,8 @@ class RecordDecoder:
         """Whether the newest mark is that of a stop or of a change of version."""
         self.first_version: str | None = None
         """What the first `version` record says."""
+        self.changes: dict[int, Change] = {}
+        """The version entries, by the index of the entry before each."""
         self.format: str | None = None
         """What the latest `format` record says; a log of 0.4.0 has only these."""
         self.header_at = 0
@@ -311,6 +313,8 @@ class RecordDecoder:
             return None
         number, time_ms, stamped_ms, commands = fields
         before = self.position
+        if record.data[:4] == _VERSION_MAGIC and (change := change_in(commands[0])):
+            self.changes[before.index] = change
         elapsed_ms, lead_ms = self._limit(stamped_ms, record.stored_ms)
         times = max(before.time_ms, time_ms), elapsed_ms
         self.position = Position(record.position, before.index + len(commands), *times, lead_ms)

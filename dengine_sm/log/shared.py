@@ -34,6 +34,7 @@ from dengine_sm.log._records import Position, Retention
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_exchange import SnapshotExchange
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
+from dengine_sm.log._version_entries import Change
 from dengine_sm.log.contract import Batch, Committed, SnapshotMark, SupportsHurry
 from dengine_sm.log.store import Identity, LogStore, MissingLogError, StoreUnavailableError
 
@@ -352,6 +353,15 @@ class SharedLog:
         """Ask which snapshot a node without data would install now."""
         published = await self._manifest.published()
         return published[0].metadata if published else None
+
+    async def has_other_nodes(self) -> bool:
+        """Ask whether another node is live."""
+        return any(one.name != self.node_name for one in await self._client.members())
+
+    async def version_entries(self) -> dict[int, Change]:
+        """Read to the end; return the version entries, by the index of the entry before each."""
+        await self.read_barrier()
+        return self._follower.decoder.changes
 
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
         """Return when a published snapshot reaches a version entry, or this node has to take it."""

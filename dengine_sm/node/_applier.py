@@ -23,7 +23,7 @@ from dengine_sm.log._version_entries import Change, change_in
 from dengine_sm.log.contract import Coming, CommitLog, Committed, PurgedError, SnapshotMark
 from dengine_sm.node._machine_manager import MachineManager, StateDamagedError
 from dengine_sm.node._proposer import Proposer
-from dengine_sm.node._versions import parts
+from dengine_sm.node._versions import Versions, parts
 
 T = TypeVar("T")
 _Item: TypeAlias = Coming | Committed | SnapshotMark
@@ -141,6 +141,8 @@ class Applier:
         """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
         self.before_version: Callable[[Change], Awaitable[None]] | None = None
         """Runs before a version entry of a shared log is applied."""
+        self.before_replay: Callable[[], Awaitable[None]] | None = None
+        """Runs before commands of another version in a shared log are applied."""
         self.on_applied: Callable[[EntryBlock], None] | None = None
         """Is called with the entries of each chunk, before their callers are answered."""
         self.heartbeats = range(0)
@@ -191,7 +193,7 @@ class Applier:
                         await self.at_mark()
                     continue
                 if manager.versions is not None:
-                    results = await self._apply_by_version(item.entries, ahead)
+                    results = await self._apply_by_version(item.entries, manager.versions, ahead)
                 elif renewals := manager.renewals_during(item.entries):
                     self.long_index = item.entries.last_id.index
                     results = await ahead.during(manager.apply(item.entries), item, renewals)
@@ -209,12 +211,14 @@ class Applier:
                     self.has_earlier_deadline.set()
 
     async def _apply_by_version(
-        self, entries: EntryBlock, ahead: _ReadAhead
+        self, entries: EntryBlock, versions: Versions, ahead: _ReadAhead
     ) -> Sequence[ApplyResult]:
         results: list[ApplyResult] = []
         for part in parts(entries):
             if self.before_version is not None and (change := change_in(part.payloads[0])):
                 await ahead.beside(self.before_version(change))
+            elif self.before_replay is not None and versions.can_take_over and any(part.payloads):
+                await ahead.beside(self.before_replay())
             results += await self._manager.apply(part)
             self.applied = part.last_id
         return results

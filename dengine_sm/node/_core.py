@@ -256,6 +256,8 @@ class NodeCore:
                 versions, self.manager, self.shared, self.proposer, applier, snapshotter
             )
             applier.before_version = self._upgrade.before_entry if self.shared else None
+            if self.shared is not None and not (self.role.is_visitor or self.role.is_copy):
+                applier.before_replay = self._upgrade.before_replay
         self._applying = self._spawn(applier.run())
         await self._unless_failed(self._catch_up(applied))
         what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"

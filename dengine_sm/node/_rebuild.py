@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from dengine_sm._base.format_names import as_declared, check_readable
 from dengine_sm._base.places import raised_at
-from dengine_sm._base.signatures import offered
+from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm._loader.source import MachineSource, format_of, formats_of, install_into
@@ -98,7 +98,7 @@ async def begin_state(
 
 def _verifies_itself(machine: StateMachine) -> bool:
     """Tell whether a machine compares the checksum anyway, which can take as long as its `load`."""
-    install = getattr(machine.apply_snapshot_from_file, "__func__", None)
+    install = getattr(attribute(machine, "apply_snapshot_from_file"), "__func__", None)
     return install is SimpleStateMachine.apply_snapshot_from_file
 
 

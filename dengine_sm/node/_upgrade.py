@@ -2,8 +2,8 @@
 
 A starting node appends the version entry, and takes a snapshot there. In a cluster, the old nodes
 have acknowledged commands until that entry. So they publish their state before they stop, and the
-new node installs it in place of what its own code has made of those commands. If they leave
-none, one new node continues from its own state, and the others install its snapshot.
+new node installs it in place of a replay of those commands. If they leave none, one new node
+replays the commands, and the others install its snapshot.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.log._optional import SupportsVersions
 from dengine_sm.log._version_entries import Change
-from dengine_sm.log.contract import SharedCommitLog
+from dengine_sm.log.contract import Batch, SharedCommitLog
 from dengine_sm.node._applier import Applier, SupersededError
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._proposer import Proposer
@@ -47,6 +47,10 @@ class Upgrade:
     """Whether the node may still append a version entry."""
     _superseded_at: set[int] = attrs.Factory(set)
     """Where a snapshot was tried in place of the replay; one that fails is not tried again."""
+    _asked_for: set[str] = attrs.Factory(set)
+    """The versions whose state this node has tried to get before a replay."""
+    _entry_index: int = 0
+    """Of the version entry that this node has found by reading ahead."""
 
     @property
     def _log(self) -> SupportsVersions | None:
@@ -59,6 +63,8 @@ class Upgrade:
             stopped_at: the index of this node's last clean stop, or 0.
         """
         versions = self._versions
+        await self._applier.wait_applied(self._entry_index)
+        self._applier.before_replay = None
         if versions.is_foreign:
             logger.warning("the log was begun by another state machine than %r", versions.own)
             self.refrain()
@@ -105,6 +111,39 @@ class Upgrade:
         if self._versions.is_serving and (self._shared or not self._manager.keeps_state):
             await self._snapshotter.take_last()
 
+    async def before_replay(self) -> None:
+        """Have live nodes hand their state over, so that this code applies none of their commands.
+
+        Raises:
+            SupersededError: a published snapshot has to replace the state.
+        """
+        versions, log = self._versions, self._log
+        if log is None or self._shared is None or versions.current in self._asked_for:
+            return
+        self._asked_for.add(versions.current)
+        # Without them, the replay comes first: if it fails, the old version still starts.
+        if not await log.has_other_nodes():
+            return
+        index = await self._before_next_entry(log)
+        if not index and versions.can_take_over:  # a later record may have named the version
+            logger.info("the log changes from %r to %r", versions.current, versions.own)
+            await log.name_version(versions.current)
+            # Not through the proposer, which would wait until the entry is applied.
+            batch = Batch()
+            batch.add_many([Change(versions.current, versions.own).pack()]).cancel()
+            await self._shared.append(batch)
+            index = await self._before_next_entry(log)
+            if not index and batch.error is not None:
+                raise batch.error
+        if index:
+            self._entry_index = index + 1
+            await self._take_over(log, index, has_replayed=True)
+
+    async def _before_next_entry(self, log: SupportsVersions) -> int:
+        """Return the last index of the present version; 0 if no version entry ends it."""
+        applied, changes = self._manager.applied.index, (await log.version_entries()).items()
+        return next((at for at, one in changes if at > applied and self._versions.counts(one)), 0)
+
     async def before_entry(self, change: Change) -> None:
         """Hand the state over, or take it over, before a version entry of a shared log is applied.
 
@@ -116,16 +155,18 @@ class Upgrade:
             return
         if versions.stops_at(change):
             await self._hand_over(log, change, index)
-            return
-        if index in self._superseded_at:
-            return
+        elif index not in self._superseded_at:
+            await self._take_over(log, index, has_replayed=bool(versions.replayed))
+
+    async def _take_over(self, log: SupportsVersions, index: int, *, has_replayed: bool) -> None:
+        versions = self._versions
         logger.info("looking for a node that has the last state of %r", versions.current)
         with suppress(TimeoutError):
             async with asyncio.timeout(_HANDOVER_S):
-                await log.wait_for_handover(index, has_replayed=bool(versions.replayed))
+                await log.wait_for_handover(index, has_replayed=has_replayed)
         newest = await log.newest_published()
         # One after the entry counts even without a replay: the other nodes have continued from it.
-        needed = index if versions.replayed else index + 1
+        needed = index if has_replayed else index + 1
         if newest and newest.last_included.index >= needed and versions.reads(newest.format):
             self._superseded_at.add(index)
             raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")

@@ -79,6 +79,13 @@ class Versions:
         """Whether the next entry means what this code takes it for."""
         return self.current in self.alike
 
+    @property
+    def can_take_over(self) -> bool:
+        """Whether a snapshot of the log's earlier version can spare this code its commands."""
+        current = self.current
+        is_upgrade = not (self.is_own or is_older(self.own, current) or self._recorded == self.own)
+        return is_upgrade and current in self.readable and self.load_error is None
+
     def accept_recorded(self) -> None:
         """Believe a data directory that has run this version, although no entry has changed to it.
 
