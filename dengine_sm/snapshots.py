@@ -264,7 +264,7 @@ class SnapshotStore:
                 raise _mismatch(directory)
             if target.is_symlink():
                 os.replace(target, _kept_path(target))
-            self._remove(target)
+            self.remove(target)
             os.replace(directory, target)
             sync_path(self.directory)
         return describe(target)
@@ -307,10 +307,10 @@ class SnapshotStore:
         with storage_errors(self.directory, "delete old snapshots"):
             for path in self.paths():
                 if path < snapshot.directory:
-                    self._remove(path)
+                    self.remove(path)
         return snapshot.metadata.last_included.index
 
-    def _remove(self, path: Path) -> None:
+    def remove(self, path: Path) -> None:
         """Delete a snapshot; a crash leaves the whole one or nothing that looks like one."""
         if path.exists() and not is_elsewhere(path):
             if foreign := {*path.iterdir()} - {*_own_files(path)}:

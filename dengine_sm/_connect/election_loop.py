@@ -28,12 +28,15 @@ from dengine_sm._connect.serving import NodeRunner
 from dengine_sm._connect.start_failures import StartFailures
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm.errors import ConfigError, StorageLockedError, UpgradeRequiredError
+from dengine_sm.files import DirectoryLock
 from dengine_sm.log._header import own_log_hint
 from dengine_sm.node._internal import core_of
 
 _RETRY_MS, _TURN_MS = 50, 250
 _PAUSES_MS = {Action.COMPETE: 0, Action.DEFER: 500, Action.DEFER_LONGER: 1000}
 _AFTER_FAILURE_MS = _CHECK_SOCKETS_MS = 1000
+_HANDOVER_MS = 3000
+"""How long a worker may take to lock the directory, once a host has left its snapshot to it."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -48,6 +51,10 @@ class ElectionLoop:
         self._is_outdated = False
         """Whether the last host had a higher version, which its start has deployed."""
         self._is_closing = False
+        self._must_save = False
+        """Whether this process has left its last snapshot to workers, and none has taken over."""
+        self._defers_until_ms = hosting.clock.boot_ms() + _HANDOVER_MS
+        """Until then, or until it meets a host, it lets workers of a lower version host first."""
         self._attempt: asyncio.Task[None] | None = None
         """The current attempt, which lasts for as long as this process hosts or stands by."""
         self._due_ms = -math.inf
@@ -163,6 +170,7 @@ class ElectionLoop:
             raise ConfigError(text)
         hosting.membership.enter()
         self._runner.note_data()
+        self._defers_until_ms = 0
         self._processes.keeps_node_until_ms = -math.inf
         hosting.unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
         self._is_outdated = machine.deploys_at_start and host.version > machine.version
@@ -213,6 +221,12 @@ class ElectionLoop:
         if self._is_outdated and hosting.membership.has_higher_version():
             hosting.obstacle = "a process with a higher version has not taken over yet"
             return False
+        is_new = (
+            hosting.machine.deploys_at_start and hosting.clock.boot_ms() < self._defers_until_ms
+        )
+        if is_new and hosting.membership.has_lower_version():
+            hosting.obstacle = "a process with a lower version has yet to save its state"
+            return False
         self.failures.gave_up_ms = None
         if not hosting.own.may_host:
             hosting.obstacle = (
@@ -228,7 +242,7 @@ class ElectionLoop:
             return False
         hosting = self.hosting
         async with AsyncExitStack() as stack:
-            node = await self._runner.start(stack)
+            node = await self._runner.start(stack, self._waiting_workers)
             if not hosting.leave.is_set():
                 hosting.node, self.failures.cache_faults = node, 0
                 self._schedule(_CHECK_SOCKETS_MS)
@@ -238,6 +252,8 @@ class ElectionLoop:
                 hosting.notify()
             ends = [asyncio.create_task(one) for one in (hosting.leave.wait(), node.wait_stopped())]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            if (workers := self._waiting_workers()) and all(workers):
+                await core_of(node).snapshotter.shorten_replay()
             # Before the node stops: new calls wait for the next host instead of failing here.
             hosting.node = None
             hosting.obstacle = "the node has stopped, and no process has taken over"
@@ -248,7 +264,30 @@ class ElectionLoop:
         # No restart: code that can read the newer version would roll it back.
         if isinstance(failure := core_of(node).failure, UpgradeRequiredError):
             raise failure
+        if core_of(node).owes_snapshot and not await self._is_taken_over():
+            self._must_save = True  # the workers have stopped too, as in a shutdown of the service
+            await self._host()
         return True
+
+    def _waiting_workers(self) -> list[bool]:
+        """Return `Role.waiting_workers`; a process that only steps down counts as other code."""
+        if not self._is_closing:
+            return [False]
+        if self._must_save or not self.hosting.machine.deploys_at_start:
+            return []
+        return self.hosting.membership.waiting_workers()
+
+    async def _is_taken_over(self) -> bool:
+        """Wait until a worker locks the directory; its node then leaves a snapshot at its stop."""
+        for _ in range(_HANDOVER_MS // _RETRY_MS):
+            await asyncio.sleep(_RETRY_MS / 1000)
+            try:
+                with DirectoryLock(self.hosting.directory.path).held(is_reader=True):
+                    if not any(self._waiting_workers()):
+                        break
+            except StorageLockedError:
+                return True
+        return False
 
     def _check_sockets(self) -> None:
         """Stop the node if no other process can reach it; a new start makes new sockets."""

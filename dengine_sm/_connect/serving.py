@@ -99,8 +99,8 @@ class NodeRunner:
         """Tell whether other processes can still reach the running node."""
         return all(made and made == _identity(path) for path, made in self._sockets.items())
 
-    async def start(self, stack: AsyncExitStack) -> Node:
-        """Start a node and serve it, until the stack unwinds."""
+    async def start(self, stack: AsyncExitStack, waiting_workers: Callable[[], list[bool]]) -> Node:
+        """Start a node and serve it, until the stack unwinds; see `Role.waiting_workers`."""
         hosting, directory = self._hosting, self._directory
         sockets = self._part.sockets(directory)
         role = Role(
@@ -111,6 +111,7 @@ class NodeRunner:
             known_log=self._known_log,
             head_start=self._head_start,
             on_applied=sockets.on_applied,
+            waiting_workers=waiting_workers,
             checked=self._checked,
         )
         node, servers = build_as(role, self.builder()), list[NodeServer]()

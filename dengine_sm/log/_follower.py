@@ -145,12 +145,13 @@ class Follower:
         await self.until(lambda: self.decoder.position.sequence >= tail, outlasts_apply=True)
         return self.decoder.position.index
 
-    async def tell(self, state: bytes, *, outlasts_apply: bool = True) -> None:
-        """Append a `state` record, and return when this node has read it."""
+    async def tell(self, state: bytes, *, outlasts_apply: bool = True) -> int:
+        """Append a `state` record, and return its position when this node has read it."""
         told_at = await self._appender.store("state", state)
         await self.until(
             lambda: self.decoder.position.sequence >= told_at, outlasts_apply=outlasts_apply
         )
+        return told_at
 
     async def until(self, is_reached: Callable[[], bool], *, outlasts_apply: bool = False) -> None:
         """Wait as long as records are read: the node may have much to catch up."""

@@ -10,7 +10,7 @@ from dengine_sm.errors import CommitLogError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._header_keeper import HeaderKeeper
-from dengine_sm.log._records import pack_header, pack_roll_call, pack_skipped
+from dengine_sm.log._records import Duty, pack_duty, pack_header, pack_roll_call, pack_skipped
 from dengine_sm.log._retry import PAUSE_S
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
 from dengine_sm.log.store import Member
@@ -29,10 +29,14 @@ class Membership:
         self._client, self._appender = client, appender
         self._follower, self._keeper = follower, keeper
         self._address, self._announce_now = "", asyncio.Event()
+        self._duty: Duty | None = None
+        self._duty_at = 0
+        """The position of its latest record; 0 until that is stored."""
 
     async def join(self) -> asyncio.Task[None]:
         """Announce this node, and return the task that goes on doing so."""
         self._announce_now = asyncio.Event()  # the event loop may be a new one
+        self._duty = None
         await self._client.call("announce this node", self._announce)
         return asyncio.create_task(self._beat())
 
@@ -41,6 +45,11 @@ class Membership:
         self._address = address
         if self._client.is_open:
             self._announce_now.set()
+
+    async def tell_duty(self, duty: Duty) -> None:
+        """Say what this node is doing from now on; after a failure, the heartbeat repeats it."""
+        self._duty, self._duty_at = duty, 0
+        self._duty_at = await self._follower.tell(pack_duty(self._client.metadata.node, duty))
 
     async def _beat(self) -> None:
         """Announce this node, sync its place, and give up batches that do not come back."""
@@ -59,6 +68,9 @@ class Membership:
                         if self._keeper.header:  # the uploader may be of 0.4.0
                             await store("state", pack_header(self._keeper.header))
                         await store("state", pack_skipped(node, skipped))
+                    # A node that begins at a snapshot reads no record before its mark.
+                    if self._duty and self._duty_at <= self._follower.decoder.newest_mark_at:
+                        self._duty_at = await store("state", pack_duty(node, self._duty))
                 client.outage.succeeded("announce")
             except Exception as exc:  # also a bug of the store, which must not end this loop
                 cause = f"{client.store.name}: {str(exc) or 'no answer'}"

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from dengine_sm._base.histogram import Durations
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.log._header import Applicant
-from dengine_sm.log._records import Position, Retention
+from dengine_sm.log._records import Duty, Position, Retention
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.store import LogStore
 
@@ -117,8 +117,8 @@ class SupportsVersions(Protocol):
     async def newest_published(self) -> SnapshotMetadata | None:
         """Ask which snapshot a node without data would install now."""
 
-    async def has_other_nodes(self) -> bool:
-        """Ask whether another node is live."""
+    async def other_nodes(self) -> set[str]:
+        """Ask which other nodes are live."""
 
     async def version_entries(self) -> dict[int, Change]:
         """Read to the end; return the version entries, by the index of the entry before each."""
@@ -160,6 +160,29 @@ class SupportsSkippedMarks(Protocol):
 
     def skip_mark(self, index: int) -> None:
         """Tell the other nodes soon that this one takes no snapshot at a mark."""
+
+
+class SupportsDuties(Protocol):
+    """A shared log on which one host of a custom machine can take a snapshot for all."""
+
+    @property
+    def node_name(self) -> str:
+        """This node's key in `duties`."""
+
+    async def tell_duty(self, duty: Duty) -> None:
+        """Tell the other nodes what this one is doing; return when it has read that far."""
+
+    def duties(self) -> dict[str, Duty]:
+        """Return the duties by node, in the order of their changes; some nodes may be gone."""
+
+    async def other_nodes(self) -> set[str]:
+        """Ask which other nodes are live."""
+
+    async def request_own_snapshot(self) -> None:
+        """Store a mark that the other nodes skip."""
+
+    def is_mark_optional(self, index: int) -> bool:
+        """Tell whether the mark after an entry is such a one."""
 
 
 class SupportsSeeding(Protocol):

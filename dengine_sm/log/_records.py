@@ -3,7 +3,8 @@
     log       "DSM2", CRC-32, CBOR [key, time, elapsed, [command, ...]]
               "DSM3", the same with a fifth item: the positions of the commands that are envelopes
               "DSM5", as "DSM3", if it begins with a version entry; it is also a mark, before that
-    mark      all nodes take a snapshot here; nothing, or the position that its node had read
+    mark      all nodes take a snapshot here; nothing, or the position that its node had read,
+              in 8 bytes; in 9 if the other nodes may skip it
     state     CBOR [node, index, checksum]: a node has taken it
               CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
               CBOR [node, "retention", [when it was set, age, bytes]]: for all nodes of a URL
@@ -12,6 +13,7 @@
               CBOR [node, "awaits" or "offers", index]: the state before a version entry
               CBOR ["", "header", [name, place, origin]]: see `_header.py`
               CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
+              CBOR [node, "duty", [format, activity]]: what a custom machine's host is doing
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
@@ -49,7 +51,9 @@ _SKIPPED = "skipped"
 _FORMAT, _VERSION = "format", "version"
 _AWAITS, _OFFERS = "awaits", "offers"
 _EXTRA = "extra"
+_DUTY = "duty"
 _HEADER = "header"
+_MARK_BYTES = 8
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
 _CLOCKS_DIFFER_MS = 100
@@ -80,6 +84,22 @@ class Retention(NamedTuple):
     set_ns: int = 0
     max_age_s: float = 0.0
     max_bytes: int = 0
+
+
+class Activity(StrEnum):
+    """What a host of a custom machine is doing."""
+
+    SERVES = auto()
+    SAVES = auto()
+    """It takes a snapshot, or waits for the hosts that have said so earlier."""
+    STOPS = auto()
+
+
+class Duty(NamedTuple):
+    """What a host of a custom machine tells the others; visitors and earlier releases tell none."""
+
+    format: str
+    activity: str
 
 
 class Origin(StrEnum):
@@ -135,9 +155,12 @@ def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
     return number, time_ms, elapsed_ms, with_envelopes(commands, *envelopes)
 
 
-def pack_mark(read: int) -> bytes:
-    """Return the record of a mark, given up to where its node has read."""
-    return read.to_bytes(8, "big")
+def pack_mark(read: int, *, is_optional: bool = False) -> bytes:
+    """Return the record of a mark, given up to where its node has read.
+
+    Release 0.5.0 reads the same number from an optional mark, and takes a snapshot there.
+    """
+    return read.to_bytes(_MARK_BYTES + is_optional, "big")
 
 
 def pack_state(node: str, index: int, checksum: bytes) -> bytes:
@@ -177,6 +200,11 @@ def pack_handover(node: str, index: int, *, is_offer: bool) -> bytes:
 def pack_extra(node: str) -> bytes:
     """Return a `state` record that says that the next mark is not due to the log's growth."""
     return encode([node, _EXTRA, None])
+
+
+def pack_duty(node: str, duty: Duty) -> bytes:
+    """Return a `state` record that says what a host is doing; 0.5.0 ignores it."""
+    return encode([node, _DUTY, [*map(str, duty)]])
 
 
 def format_in(record: Record) -> str:
@@ -221,6 +249,8 @@ class Mark:
     """Of this node's snapshot."""
     told: dict[str, bytes] = attrs.field(factory=dict)
     """Checksums by node: empty, 32 bytes, or for a custom machine these and its format."""
+    is_optional: bool = False
+    """Whether only the nodes that have asked for a snapshot take one."""
     is_skipped: bool = False
     """Whether this node takes no snapshot here."""
     skipped_by: set[str] = attrs.field(factory=set)
@@ -271,6 +301,8 @@ class RecordDecoder:
         """The version entries, by the index of the entry before each."""
         self.format: str | None = None
         """What the latest `format` record says; a log of 0.4.0 has only these."""
+        self.duties: dict[str, Duty] = {}
+        """By node, in the order of their latest changes; some nodes may be gone."""
         self.header_at = 0
         """The position of the latest header that was read."""
         self._first_index = first_index
@@ -300,7 +332,7 @@ class RecordDecoder:
                     if committed := self._read_commands(record):
                         _add(items, committed)
                 case "mark" if self._counts(record):
-                    self._read_mark(items)
+                    self._read_mark(items).is_optional = len(record.data) > _MARK_BYTES
                 case "state":
                     self._read_state(record)
                 case kind if kind not in ("log", "mark", "barrier", "fence"):
@@ -344,7 +376,12 @@ class RecordDecoder:
     def _counts(self, mark: Record) -> bool:
         """Tell whether a mark's node had read the last one: nodes ask at about the same time."""
         read = int.from_bytes(mark.data, "big")
-        return not mark.data or read >= max(one.position.sequence for one in self.marks.values())
+        return not mark.data or read >= self.newest_mark_at
+
+    @property
+    def newest_mark_at(self) -> int:
+        """The position of the newest mark that counts."""
+        return max(one.position.sequence for one in self.marks.values())
 
     @property
     def divergence(self) -> str:
@@ -362,7 +399,7 @@ class RecordDecoder:
         self.is_mark_extra, self._is_next_extra = self._is_next_extra, False
         mark = self.marks.setdefault(self.position.index, Mark(self.position))
         mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
-        mark.is_skipped, mark.skipped_by = False, set()
+        mark.is_optional, mark.is_skipped, mark.skipped_by = False, False, set()
         while len(self.marks) > _MARKS_KEPT:
             del self.marks[min(self.marks)]
         if self.position.index >= self._first_index - 1:
@@ -389,6 +426,10 @@ class RecordDecoder:
             self.header_at = record.position
         elif index == _EXTRA:
             self._is_next_extra = True
+        elif index == _DUTY:
+            if (duty := Duty(*checksum[:2])) != self.duties.get(node):
+                self.duties.pop(node, None)
+                self.duties[node] = duty
         elif index in (_AWAITS, _OFFERS):
             if mark := self.marks.get(checksum):
                 mark.awaited_by.add(node)

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from dengine_sm.contract import LogId, SnapshotMetadata
@@ -10,7 +11,7 @@ from dengine_sm.errors import DataLossError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._header_keeper import HeaderKeeper
-from dengine_sm.log._records import pack_handover, pack_retention, pack_state
+from dengine_sm.log._records import Mark, pack_handover, pack_retention, pack_state
 from dengine_sm.log._replica_comparison import checksum_to_tell, comparable
 from dengine_sm.log._retry import PAUSE_S
 from dengine_sm.log._store_client import StoreClient
@@ -45,11 +46,11 @@ class SnapshotExchange:
             if len(mark.told) > 1 or index not in follower.decoder.marks:
                 break  # nothing more is noted of a mark that newer ones have displaced
             live = {one.name for one in await client.members()}
-            if live <= {own, *mark.skipped_by, *self._awaiting_handover()}:
-                break
+            awaited = live - {own, *self._awaiting_handover()}
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):
-                    await follower.until(lambda: len(mark.told) > 1)
+                    await follower.until(partial(_is_answered, mark, awaited))
+                break
         if len(others := comparable(checksum, mark.told)) == 1 or others.count(checksum) > 1:
             await self._keeper.repeat(position := mark.position, metadata.format)
             uploaded = await client.manifest.upload(metadata, directory, position)
@@ -99,3 +100,8 @@ class SnapshotExchange:
         """Return the nodes that take no snapshot until one is published."""
         marks, published = self._follower.decoder.marks, self._follower.starts()[0].index
         return {name for at, mark in marks.items() if at > published for name in mark.awaited_by}
+
+
+def _is_answered(mark: Mark, awaited: set[str]) -> bool:
+    """Tell whether a second node has told its checksum, or none of some nodes will."""
+    return len(mark.told) > 1 or awaited <= mark.skipped_by

@@ -30,7 +30,7 @@ from dengine_sm.log._header_keeper import HeaderKeeper
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
 from dengine_sm.log._outage import Outage
-from dengine_sm.log._records import Position, Retention
+from dengine_sm.log._records import Duty, Position, Retention
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_exchange import SnapshotExchange
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
@@ -325,6 +325,24 @@ class SharedLog:
         """Store a mark; it counts unless another node's is on its way."""
         await self._appender.store("mark", _records.pack_mark(self.position.sequence))
 
+    async def request_own_snapshot(self) -> None:
+        """Store a mark that the other nodes skip."""
+        mark = _records.pack_mark(self.position.sequence, is_optional=True)
+        await self._appender.store("mark", mark)
+
+    def is_mark_optional(self, index: int) -> bool:
+        """Tell whether the mark after an entry is such a one."""
+        mark = self._follower.decoder.marks.get(index)
+        return mark is not None and mark.is_optional
+
+    async def tell_duty(self, duty: Duty) -> None:
+        """Tell the other nodes what this one is doing; return when it has read that far."""
+        await self._membership.tell_duty(duty)
+
+    def duties(self) -> dict[str, Duty]:
+        """Return the duties by node, in the order of their changes; some nodes may be gone."""
+        return self._follower.decoder.duties
+
     @property
     def retention(self) -> Retention:
         """The retention that is stored in the log."""
@@ -354,9 +372,9 @@ class SharedLog:
         published = await self._manifest.published()
         return published[0].metadata if published else None
 
-    async def has_other_nodes(self) -> bool:
-        """Ask whether another node is live."""
-        return any(one.name != self.node_name for one in await self._client.members())
+    async def other_nodes(self) -> set[str]:
+        """Ask which other nodes are live."""
+        return {one.name for one in await self._client.members()} - {self.node_name}
 
     async def version_entries(self) -> dict[int, Change]:
         """Read to the end; return the version entries, by the index of the entry before each."""

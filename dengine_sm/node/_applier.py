@@ -6,6 +6,7 @@ import asyncio
 import heapq
 import logging
 import math
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
@@ -136,6 +137,8 @@ class Applier:
         """The wall-clock and elapsed time of the last entry applied."""
         self.long_index = 0
         """Where the latest long chunk ends; it may have changed very many keys."""
+        self.work_s = 0.0
+        """How long a custom machine has applied entries in this run."""
         self.is_stopping = False
         self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
         """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
@@ -219,7 +222,9 @@ class Applier:
                 await ahead.beside(self.before_version(change))
             elif self.before_replay is not None and versions.can_take_over and any(part.payloads):
                 await ahead.beside(self.before_replay())
+            began_s = time.perf_counter()
             results += await self._manager.apply(part)
+            self.work_s += time.perf_counter() - began_s
             self.applied = part.last_id
         return results
 

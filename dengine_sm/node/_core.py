@@ -12,6 +12,7 @@ import logging
 import math
 import os
 import secrets
+import time
 from collections.abc import Awaitable, Coroutine
 from contextlib import nullcontext, suppress
 from functools import cached_property, partial
@@ -177,11 +178,11 @@ class NodeCore:
         self.snapshotter = Snapshotter(
             self.source,
             self.manager,
+            self.applier,
             self.log,
             self._store,
             min_log_bytes=self.config.snapshot.min_log_bytes,
             history=self._history,
-            on_damage=self.applier.on_damage,
             is_visitor=self.role.is_visitor,
         )
         parts = self.directory, self.log, self.snapshotter, self.applier
@@ -235,9 +236,10 @@ class NodeCore:
         check_log(type(self.log).__name__, self.log, is_open=True)
         await in_thread(self._store.open)
         await in_thread(self.snapshotter.open)
+        began_s = time.perf_counter()
         await self.manager.open(head_start := self.role.head_start())
         if self.manager.is_rebuilding and head_start is None:
-            self.snapshotter.note_start(self.manager.applied)
+            self.snapshotter.note_start(self.manager.applied, time.perf_counter() - began_s)
         if self.shared is None:
             self.cluster_id = await in_thread(self.directory.cluster_id)
         elif (identified := offered(self.shared, SupportsClusterId)) is not None:
@@ -279,6 +281,7 @@ class NodeCore:
         naming = offered(self.log, SupportsFormatName)
         if naming and config.log.url and not self.role.is_visitor:
             await self._unless_failed(naming.name_format(format_of(self.running().machine)))
+        await self._unless_failed(self.snapshotter.turns.begin())
         if not self.role.is_visitor:
             self._start_background_work()
         await self.shipper.start(format_of(self.running().machine))
@@ -491,9 +494,14 @@ class NodeCore:
                 self.outages.guard() if self.shared else nullcontext(),
                 asyncio.timeout(_LAST_SNAPSHOT_S if self.shared else None),
             ):
-                await self._upgrade.leave_snapshot()
+                await self._upgrade.leave_snapshot(self.role.waiting_workers)
         except Exception as exc:  # also a bug of the machine, which must not prevent the stop
             logger.warning("the node stops without a snapshot, so a start replays the log: %r", exc)
+
+    @property
+    def owes_snapshot(self) -> bool:
+        """Whether the stop has left its snapshot to a process that waits for the directory."""
+        return self._upgrade is not None and self._upgrade.is_left_to_worker
 
     async def _finish(self) -> None:
         """Note the time that has passed, and wait for the results of what was accepted."""

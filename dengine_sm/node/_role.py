@@ -54,6 +54,8 @@ class Role:
     """Is asked once the directory is locked."""
     on_applied: Callable[[CommitLog, EntryBlock], None] | None = None
     """Is called with the entries of each applied chunk."""
+    waiting_workers: Callable[[], list[bool]] = list
+    """Tells of each process that could host the directory next whether it has the same code."""
     checked: dict[tuple[str, str], MachineSource] | None = None
     """The sources of this machine that the loader has checked, by backend and storage."""
 

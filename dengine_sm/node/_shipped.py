@@ -37,4 +37,4 @@ class Shipped:
 
     @property
     def newest_snapshot(self) -> PublishedSnapshot | None:
-        return self._snapshotter.newest
+        return self._snapshotter.newest_regular

@@ -1,4 +1,9 @@
-"""When a node takes snapshots: as the log grows, when asked, and at the marks of a shared log."""
+"""When a node takes snapshots: as the log grows, when asked, and at the marks of a shared log.
+
+A custom machine's commands may be short and yet slow, so a snapshot is also due by the time that
+a replay would take. Such an *interim* snapshot is no part of the history: it stays on this host,
+and the next snapshot replaces it.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -15,7 +20,7 @@ from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._base.ticks import until_tick
-from dengine_sm._loader.capabilities import length_of
+from dengine_sm._loader.capabilities import is_reproducible, length_of
 from dengine_sm._loader.source import MachineSource, as_machine_sees, format_of
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine
@@ -28,6 +33,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import remove_directory, storage_errors
 from dengine_sm.log._optional import (
+    SupportsDuties,
     SupportsLocalFiles,
     SupportsRetention,
     SupportsSkippedMarks,
@@ -36,8 +42,11 @@ from dengine_sm.log._optional import (
 )
 from dengine_sm.log._retention import LEAST, covering, kept_count
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._rebuild import fetch_snapshot
 from dengine_sm.node._trial_install import Trials
+from dengine_sm.node._turns import Turns
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, describe
 from dengine_sm.storage._machine import damage_in
 
@@ -51,6 +60,14 @@ _SMALL_BYTES = 1 << 20
 """Each start reads the newest file of the log whole."""
 _KEPT_AT_STOP = 16
 """The snapshot of a stop deletes history only beyond this count, or beyond `min_log_bytes`."""
+_REPLAY_S = 5.0
+"""A snapshot is due when a replay would take longer than this,"""
+_WORK_PER_COST = 4
+"""and longer than so many snapshots with their trials."""
+_STEPS = 3
+"""A snapshot and its trial are a `save`, a `load` and another `save`."""
+_HANDOVER_REPLAY_S = 1.0
+"""A waiting worker replays this much, or for as long as a `save` would take."""
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
@@ -61,12 +78,12 @@ class Snapshotter:
     Args:
         source: makes the machine that tries a snapshot.
         manager: owns the state machine.
+        applier: measures the work, and is told of damage that was found in the state.
         log: of the node.
         store: where snapshots are published.
         min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
             size of that snapshot, so that the cost stays in proportion to what is written.
         history: returns what is retained.
-        on_damage: told of damage that was found in the state.
         is_visitor: whether the node keeps all history of a shared log, except in a purge.
     """
 
@@ -74,16 +91,19 @@ class Snapshotter:
         self,
         source: MachineSource,
         manager: MachineManager,
+        applier: Applier,
         log: CommitLog,
         store: SnapshotStore,
         *,
         min_log_bytes: int,
         history: Callable[[], HistorySection],
-        on_damage: Callable[[CorruptionError], None],
         is_visitor: bool = False,
     ) -> None:
         self._is_visitor = is_visitor
         self.newest: PublishedSnapshot | None = None
+        self._before_interim: PublishedSnapshot | None = None
+        """The snapshot before the newest, if that is an interim one."""
+        self.turns = Turns(manager, applier, log)
         self.purgeable: Callable[[int], int] = lambda index: index
         """Returns how far the log may be purged, of the entries up to an index."""
         self._history = history
@@ -94,18 +114,23 @@ class Snapshotter:
         if (retaining := offered(log, SupportsRetention)) is not None:
             retaining.count_retained = self._count_published
         self._stored = offered(log, SupportsStoredRetention)
-        self._manager, self._trials = manager, Trials(source, manager, on_damage)
+        self._manager, self._trials = manager, Trials(source, manager, applier.on_damage)
+        self._source, self._applier = source, applier
+        self._saved_work_s = self._work_at_mark_s = 0.0
+        """`Applier.work_s` at the newest snapshot, and at the newest mark."""
+        self._cost_s = 0.0
+        """How long the last snapshot has taken; an estimate before the first."""
         self._installed: LogId | None = None
         self._required = 0
         """A snapshot is due until one reaches this index."""
-        self._is_stopping = False
+        self._is_last = False
         self.previous_index = 0
         """Where the snapshot before the newest ended."""
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._store = store
         self._min_log_bytes = min_log_bytes
-        self._on_damage = on_damage
+        self._on_damage = applier.on_damage
         self._was_due = False
         """Whether a snapshot was due at the start, or was deleted, and none was taken since."""
         self._files = offered(log, SupportsLocalFiles)
@@ -119,6 +144,11 @@ class Snapshotter:
         return self.newest.metadata.last_included.index if self.newest else 0
 
     @property
+    def newest_regular(self) -> PublishedSnapshot | None:
+        """The newest snapshot that is no interim one."""
+        return self._before_interim or self.newest
+
+    @property
     def size_bytes(self) -> int:
         """The size of the newest snapshot; 0 if there is none."""
         return self.newest.size_bytes if self.newest else 0
@@ -127,9 +157,9 @@ class Snapshotter:
         """Find the newest snapshot."""
         self.newest = next(iter(self._store.list()), None)
 
-    def note_start(self, installed: LogId | None) -> None:
-        """Note which snapshot the start has installed, and thereby verified."""
-        self._installed = installed
+    def note_start(self, installed: LogId, load_s: float) -> None:
+        """Note which snapshot the start has installed and verified, and how long that took."""
+        self._installed, self._cost_s = installed, _STEPS * load_s
 
     async def run(self) -> None:
         """Take a snapshot whenever one is due; after a failure the log is kept."""
@@ -143,17 +173,65 @@ class Snapshotter:
             self._require_in_place()
             if damage := damage_in(self._manager.machine):  # an idle node would not notice
                 self._on_damage(damage)
-            if self.newest and not os.path.exists(self.newest.directory):
-                self._forget_deleted()
-            if self._manager.is_rebuilding or self._writing.locked() or not self._is_due():
+            self._forget_deleted(is_thorough=False)
+            if self._manager.is_rebuilding or self._writing.locked():
                 continue
             try:
-                await self.take()
+                if self._is_due() or self._is_due_by_work():
+                    await self._take_due()
             except NotRunningError:
                 pass  # the node stops, or a rebuilt state has just taken the place of this one
             except DEngineError as exc:
                 logger.warning("no snapshot was taken, the log is kept: %s", exc)
                 await asyncio.sleep(_RETRY_S)
+
+    async def _take_due(self) -> None:
+        """Take a periodic snapshot; unless replicas are compared, one host does so for all."""
+        is_compared = self._manager.versions is None or is_reproducible(self._manager.target())
+        log = None if is_compared else self.turns.log
+        takes_turns = log is not None
+        async with nullcontext() if log is None else self.turns.turn(log):
+            if takes_turns:
+                await self._adopt_published()
+            if self._applier.is_stopping:
+                return
+            if self._is_due():
+                await self.take(is_alone=takes_turns)
+            elif not self._is_due_by_work():
+                return
+            elif self._shared is None or self.retention() != HistorySection():
+                # Published ones count for the retention, and frequent ones would displace it.
+                await self.take_here(is_interim=True)
+            else:  # for a host that starts without data, too
+                await self._announce_extra()
+                await self.take(is_alone=takes_turns)
+
+    async def _adopt_published(self) -> None:
+        """Download the snapshot that another host has taken in place of this one."""
+        published, machine = await self.newest_for_all(), self._manager.target()
+        if published is None or self._shared is None or published.format != format_of(machine):
+            return
+        async with self._writing:
+            regular = self.newest_regular
+            if regular and regular.metadata.last_included >= published.last_included:
+                return
+            async with self._manager.building:  # a rebuild downloads into the same directory
+                await fetch_snapshot(self._shared, self._store, self._source)
+            self.previous_index, self._before_interim = self.index, None
+            await in_thread(self.open)
+            self._saved_work_s = max(self._saved_work_s, self._work_at_mark_s)
+            await self._purge_for(published)
+
+    async def shorten_replay(self) -> None:
+        """Before a handover, take a snapshot if a replay is slower; the node still serves."""
+        async with self._writing:
+            pass  # a stop would cancel the one that is under way
+        is_slower = self._replay_s() > max(_HANDOVER_REPLAY_S, self._cost_s / _STEPS)
+        if is_slower and not self._applier.is_stopping:
+            try:
+                await self.take_here(is_interim=True)
+            except Exception as exc:  # also a bug of the machine, which must not prevent the stop
+                logger.warning("no snapshot was taken, the log is kept: %r", exc)
 
     @contextmanager
     def least_history(self) -> Iterator[None]:
@@ -174,7 +252,7 @@ class Snapshotter:
 
         Short runs would never get to the latter.
         """
-        self._forget_deleted()
+        self._forget_deleted(is_thorough=True)
         if self._was_due and not self._manager.is_rebuilding:
             async with self._writing:
                 pass  # it may be under way
@@ -193,14 +271,17 @@ class Snapshotter:
         await self._announce_extra()
         await self.cover(index)
 
-    async def take_last(self) -> None:
-        """Take a snapshot of the state that a stopping node leaves, unless there is one."""
+    async def is_current(self) -> bool:
+        """Tell whether any node could install the present state from a snapshot."""
         async with self._writing:
             newest = await self.newest_for_all()
-        if self._manager.applied.index > (newest.last_included.index if newest else 0):
-            self._is_stopping = True
-            await self._announce_extra()
-            await self.take()
+        return self._manager.applied.index <= (newest.last_included.index if newest else 0)
+
+    async def take_last(self) -> None:
+        """Take a snapshot of the state that a stopping node leaves; the other nodes go on."""
+        self._is_last = True
+        await self._announce_extra()
+        await self.take(is_alone=True)
 
     async def _announce_extra(self) -> None:
         """Any node may upload the snapshot and purge the log, so all have to know its reason."""
@@ -216,17 +297,20 @@ class Snapshotter:
         except SnapshotError as exc:
             if self.newest is newest:
                 logger.warning("this snapshot is not used: %s", exc)
-                self.newest = None
+                self.newest = self._before_interim = None
 
-    def _forget_deleted(self) -> None:
+    def _forget_deleted(self, *, is_thorough: bool) -> None:
         """Have another snapshot taken if files of the newest are gone; a shared log has a copy."""
         if (newest := self.newest) is None or self._log.is_shared:
+            return
+        if not is_thorough and os.path.exists(newest.directory):  # an idle node opens no file
             return
         with suppress(SnapshotError, StorageError):
             if describe(newest.directory).size_bytes >= newest.size_bytes:
                 return
         logger.warning("%s: was deleted while the node ran", newest.directory)
-        self.newest, self._was_due = None, True
+        self.newest = self._before_interim = None
+        self._was_due = True
 
     def _is_due(self) -> bool:
         if self.index < self._required:
@@ -234,7 +318,15 @@ class Snapshotter:
         if self.index + 1 < self._log.first_index and not self._log.is_shared:
             return True  # snapshots were lost: only the state has what came before the log
         due_bytes = min(max(self._min_log_bytes, self.size_bytes), self._log.max_bytes / 3)
-        return self._log.bytes_since(self.index) > due_bytes or self._is_due_by_age()
+        index = one.metadata.last_included.index if (one := self.newest_regular) else 0
+        return self._log.bytes_since(index) > due_bytes or self._is_due_by_age()
+
+    def _is_due_by_work(self) -> bool:
+        return self._replay_s() > max(_REPLAY_S, _WORK_PER_COST * self._cost_s)
+
+    def _replay_s(self) -> float:
+        """Return the time that a start after a kill would spend on commands."""
+        return 0.0 if self._manager.keeps_state else self._applier.work_s - self._saved_work_s
 
     def retention(self) -> HistorySection:
         """Return the limits of the history that apply now."""
@@ -244,10 +336,11 @@ class Snapshotter:
             return self._history()
         return covering(self._history(), HistorySection(*self._stored.retention[1:]))
 
-    def kept_count(self, starts: Iterable[tuple[float, int]]) -> int:
+    def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
         """Return how many starts are retained now; see `_retention.kept_count`."""
         limits = self.retention()
-        if self._is_stopping and limits == HistorySection():  # a restart is no reason to purge
+        # A restart is no reason to purge, and neither is a slow command.
+        if (is_extra or self._is_last) and limits == HistorySection():
             limits = HistorySection(max_bytes=self._min_log_bytes)
             return min(kept_count(limits, starts), _KEPT_AT_STOP)
         return kept_count(limits, starts)
@@ -255,7 +348,9 @@ class Snapshotter:
     def _is_due_by_age(self) -> bool:
         if self._log.last_log_id.index > self.index and (max_age_s := self._max_age_s()):
             with suppress(OSError):  # the directory changes with each snapshot
-                age_s = time.time() - self._store.directory.stat().st_mtime
+                age_s = (
+                    time.time() - (self._before_interim or self._store).directory.stat().st_mtime
+                )
                 return age_s > max_age_s / _PER_AGE
         return False
 
@@ -265,8 +360,11 @@ class Snapshotter:
             self._max_age = index, now_s, self.retention().max_age_s
         return self._max_age[2]
 
-    async def take(self) -> PublishedSnapshot:
+    async def take(self, *, is_alone: bool = False) -> PublishedSnapshot:
         """Take a snapshot now; of a shared log at its next mark, so that all nodes take the same.
+
+        Args:
+            is_alone: lets the other nodes skip the mark.
 
         Raises:
             StorageError, SnapshotError, CommitLogError, NotRunningError: nothing was published.
@@ -281,13 +379,17 @@ class Snapshotter:
             taken: asyncio.Future[PublishedSnapshot | None]
             taken = asyncio.get_running_loop().create_future()
             self._waiting_for_mark.append(taken)
-            await self._shared.request_snapshot()
+            if is_alone and self.turns.log is not None:
+                await self.turns.log.request_own_snapshot()
+            else:
+                await self._shared.request_snapshot()
             if snapshot := await taken:
                 return snapshot
 
-    async def take_here(self) -> PublishedSnapshot:
-        """Take a snapshot of the present state; in a shared log, it has to be at a mark."""
-        taking: asyncio.Task[PublishedSnapshot] = self._spawn(self._take(asyncio.Event()))
+    async def take_here(self, *, is_interim: bool = False) -> PublishedSnapshot:
+        """Take a snapshot of the present state; a shared log publishes one only at a mark."""
+        taking: asyncio.Task[PublishedSnapshot]
+        taking = self._spawn(self._take(asyncio.Event(), is_interim=is_interim))
         try:
             return await taking
         except asyncio.CancelledError:
@@ -316,11 +418,14 @@ class Snapshotter:
     async def at_mark(self) -> None:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
-        if self._writing.locked() or self._obstacle():
+        index, log = self._manager.applied.index, offered(self._log, SupportsDuties)
+        self._work_at_mark_s = self._applier.work_s
+        is_of_another = not waiting and log is not None and log.is_mark_optional(index)
+        if is_of_another or self._writing.locked() or self._obstacle():
             await self.skip_mark()
             settle(waiting, None)
             return
-        pinned, index = asyncio.Event(), self._manager.applied.index
+        pinned = asyncio.Event()
         task = self._spawn(self._take(pinned))
         task.add_done_callback(lambda _: self._skip(index))  # unless it has told its checksum
         task.add_done_callback(lambda done: _hand_on(done, waiting))
@@ -346,7 +451,7 @@ class Snapshotter:
         settle(self._waiting_for_mark, NotRunningError("the node was stopped"))
         await cancel_all(self._tasks)
 
-    async def _take(self, pinned: asyncio.Event) -> PublishedSnapshot:
+    async def _take(self, pinned: asyncio.Event, *, is_interim: bool = False) -> PublishedSnapshot:
         async with self._writing:
             self._require_in_place()
             present, newest = self._manager.machine, self.newest
@@ -354,11 +459,15 @@ class Snapshotter:
                 pinned.set()
                 with suppress(SnapshotError):  # then a new one takes its place
                     await in_thread(newest.verify)
+                    self._saved_work_s = self._applier.work_s
+                    if is_interim:
+                        return newest
+                    self._before_interim = None
                     if self._shared is not None:  # reads alone make it grow
                         await self._shared.publish_snapshot(newest.metadata, newest.directory)
                         await self._log.purge(newest.metadata.last_included.index)
                     return newest
-            if self._files is not None and not self._keeps_whole_log():
+            if self._files is not None and not (is_interim or self._keeps_whole_log()):
                 with suppress(StorageError):  # then the entries before it are purged later
                     await self._files.begin_file()
             directory = await in_thread(self._store.new_directory, "taken")
@@ -368,7 +477,8 @@ class Snapshotter:
                     machine = self._manager.machine
                     if (obstacle := self._obstacle()) or machine is None:
                         raise SnapshotError(f"{obstacle}; no snapshot was taken")
-                    last_included = machine.last_applied()
+                    last_included, began_s = machine.last_applied(), time.perf_counter()
+                    work_s = self._applier.work_s
                     sessions = self._manager.sessions_at(last_included)
                     writing = asyncio.ensure_future(
                         machine.generate_snapshot_data(directory, last_included)
@@ -381,8 +491,9 @@ class Snapshotter:
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()
                 self.previous_index = self.index
-                self.newest = await self._publish(directory, metadata, sessions, length)
-                self._was_due = False
+                taken = await self._publish(directory, metadata, sessions, length)
+                self._saved_work_s, self._cost_s = work_s, time.perf_counter() - began_s
+                await self._use(taken, is_interim=is_interim)
             except CorruptionError as exc:
                 self._on_damage(exc)
                 raise
@@ -390,19 +501,23 @@ class Snapshotter:
                 if writing is not None:  # it must not write into the next snapshot's directory
                     await cancel_all([writing])
                 await in_thread(remove_directory, directory)
-            if self._shared is not None:
-                await self._shared.publish_snapshot(self.newest.metadata, self.newest.directory)
-            if present := self._manager.machine:  # a rebuilt one may have replaced the other
-                present.update_last_snapshot_metadata(as_machine_sees(metadata))
-                # A crash must not leave a state that the log begins behind.
-                await present.flush_async()
-                await self._manager.save_sessions()  # nor a session table
-            await self._purge()
-            return self.newest
+            if self._shared is not None and not is_interim:
+                await self._shared.publish_snapshot(metadata, taken.directory)
+            await self._purge_for(metadata, is_interim=is_interim)
+            return taken
+
+    async def _use(self, taken: PublishedSnapshot, *, is_interim: bool) -> None:
+        """Make a snapshot the newest, in place of an interim one."""
+        replaced = self._before_interim and self.newest
+        self._before_interim = self.newest_regular if is_interim else None
+        self.newest, self._was_due = taken, False
+        if replaced and replaced.directory != taken.directory:
+            with storage_errors(replaced.directory, "delete"):
+                await in_thread(self._store.remove, replaced.directory)
 
     def _keeps_whole_log(self) -> bool:
         """Tell whether a stop leaves a small log in one file, so that edited code can replay it."""
-        is_plain_stop = self._is_stopping and self.retention() == HistorySection()
+        is_plain_stop = self._is_last and self.retention() == HistorySection()
         is_small = self._log.bytes_since(0) < min(_SMALL_BYTES, self._min_log_bytes)
         return is_plain_stop and is_small and self._log.first_index == 1
 
@@ -429,12 +544,17 @@ class Snapshotter:
         finally:
             await in_thread(remove_directory, scratch)
 
-    async def _purge(self) -> None:
+    async def _purge_for(self, newest: SnapshotMetadata, *, is_interim: bool = False) -> None:
         """Keep the retained snapshots, and the log behind the oldest."""
+        if present := self._manager.machine:  # a rebuilt one may have replaced the other
+            present.update_last_snapshot_metadata(as_machine_sees(newest))
+            # A crash must not leave a state that the log begins behind.
+            await present.flush_async()
+            await self._manager.save_sessions()  # nor a session table
         listed, count = await in_thread(self._store.list), LEAST
         if not self._log.is_shared:  # whose servers have the history
             with storage_errors(self._store.directory, "read"):
-                count = self.kept_count(self._starts(listed))
+                count = self.kept_count(self._starts(listed), is_extra=is_interim)
         if count > len(listed):
             return
         if index := await in_thread(self._store.keep, LEAST, listed[count - 1]):

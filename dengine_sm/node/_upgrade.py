@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
 import attrs
@@ -45,6 +46,8 @@ class Upgrade:
     _snapshotter: Snapshotter
     is_pending: bool = True
     """Whether the node may still append a version entry."""
+    is_left_to_worker: bool = False
+    """Whether the stop has left its snapshot to a process that waits for the directory."""
     _superseded_at: set[int] = attrs.Factory(set)
     """Where a snapshot was tried in place of the replay; one that fails is not tried again."""
     _asked_for: set[str] = attrs.Factory(set)
@@ -105,10 +108,23 @@ class Upgrade:
             return as_declared(newest.format) != own and not is_older(own, newest.format)
         return bool(self._applier.applied.index) and is_older(f"{own.rpartition('/')[0]}/1", own)
 
-    async def leave_snapshot(self) -> None:
-        """At a clean stop, take the snapshot that saves the next version a replay."""
+    async def leave_snapshot(self, waiting_workers: Callable[[], list[bool]]) -> None:
+        """At a clean stop, take the snapshot that saves the next version a replay.
+
+        That is left to the hosts and workers that remain, if all of them have this version.
+        """
         # In a cluster, the next version may start on a node that lacks this one's state.
-        if self._versions.is_serving and (self._shared or not self._manager.keeps_state):
+        if not self._versions.is_serving or (self._manager.keeps_state and not self._shared):
+            return
+        hosts = await self._snapshotter.turns.leave()
+        if self._shared is not None:  # the hosts that have left count on this snapshot
+            await self._applier.wait_applied(self._shared.last_log_id.index)
+        if await self._snapshotter.is_current():
+            return
+        remaining = hosts + waiting_workers()
+        if remaining and all(remaining):
+            self.is_left_to_worker = not hosts
+        else:
             await self._snapshotter.take_last()
 
     async def before_replay(self) -> None:
@@ -122,7 +138,7 @@ class Upgrade:
             return
         self._asked_for.add(versions.current)
         # Without them, the replay comes first: if it fails, the old version still starts.
-        if not await log.has_other_nodes():
+        if not await log.other_nodes():
             return
         index = await self._before_next_entry(log)
         if not index and versions.can_take_over:  # a later record may have named the version

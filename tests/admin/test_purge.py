@@ -103,7 +103,7 @@ def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
     [
         ("file", "log.files FileLog._purge"),
         ("sqlite", "node._defragment _Backlog.apply_to"),
-        ("lmdb", "snapshots SnapshotStore._remove"),
+        ("lmdb", "snapshots SnapshotStore.remove"),
         ("rocksdb", "node.host MachineManager._use"),
     ],
 )

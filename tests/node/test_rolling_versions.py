@@ -154,7 +154,7 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
 
 
 async def test_restarts_and_an_upgrade_do_not_shorten_the_history(start):
-    witness = await start("witness", wallet(1))  # it may be the one that uploads and purges
+    witness = await start("witness", wallet(1), is_visitor=True)  # so each stop takes a snapshot
     for _ in range(3):
         node = await start("restarted", wallet(1))
         await node.propose(b"1")

@@ -1,0 +1,82 @@
+"""Lets the hosts of a custom machine take snapshots one at a time, and stop without one.
+
+Each host appends what it is doing to the shared log, so all hosts see the same order. Of several
+that stop at once, the last one in that order therefore finds that none remains.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+from dengine_sm._base.signatures import offered
+from dengine_sm.errors import DEngineError
+from dengine_sm.log._optional import SupportsDuties
+from dengine_sm.log._records import Activity, Duty
+from dengine_sm.log.contract import CommitLog
+from dengine_sm.node._applier import Applier
+from dengine_sm.node._machine_manager import MachineManager
+
+_POLL_S = 0.2
+_SILENCE_S = 30.0
+"""A `save` that holds the GIL stops its host's heartbeat, so a silent host keeps its turn."""
+_LONGEST_TURN_S = 600.0
+"""A host whose `save` hangs must not keep the log from being purged."""
+
+
+class Turns:
+    """One host's part; it does nothing for other machines, or on a log without duties."""
+
+    def __init__(self, manager: MachineManager, applier: Applier, log: CommitLog) -> None:
+        self._manager, self._applier, self._log = manager, applier, log
+        self.log: SupportsDuties | None = None
+        """The log, once this host has told its duty there."""
+        self._format = ""
+        self._silent_s: dict[str, float] = {}
+        """For how long each host has been silent while this one has waited for it."""
+
+    async def begin(self) -> None:
+        """Tell the other hosts that this one serves; a visitor does not."""
+        versions, log = self._manager.versions, offered(self._log, SupportsDuties)
+        if versions is not None and versions.is_serving and log is not None:
+            self.log, self._format = log, versions.own
+            with suppress(DEngineError):  # the heartbeat repeats it
+                await self._tell(log, Activity.SERVES)
+
+    @asynccontextmanager
+    async def turn(self, log: SupportsDuties) -> AsyncIterator[None]:
+        """Run a block after those of the hosts that have asked earlier."""
+        try:
+            await self._tell(log, Activity.SAVES)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LONGEST_TURN_S):
+                    while await self._is_behind_another(log):  # noqa: ASYNC110 - it may be killed
+                        await asyncio.sleep(_POLL_S)
+            yield
+        finally:
+            await self._tell(log, Activity.SERVES)
+
+    async def _tell(self, log: SupportsDuties, activity: Activity) -> None:
+        if not self._applier.is_stopping:  # `leave` has the last word
+            await log.tell_duty(Duty(self._format, activity))
+
+    async def _is_behind_another(self, log: SupportsDuties) -> bool:
+        live = await log.other_nodes()
+        for name, duty in log.duties().items():
+            if name == log.node_name:
+                break
+            if duty.activity == Activity.SAVES:
+                self._silent_s[name] = 0 if name in live else self._silent_s.get(name, 0) + _POLL_S
+                if self._silent_s[name] < _SILENCE_S:
+                    return True
+        return False
+
+    async def leave(self) -> list[bool]:
+        """Say that this host stops; tell of each that remains whether it has the same format."""
+        if (log := self.log) is None:
+            return []
+        await log.tell_duty(Duty(self._format, Activity.STOPS))
+        live = await log.other_nodes()
+        duties = [one for name, one in log.duties().items() if name in live]
+        return [one.format == self._format for one in duties if one.activity != Activity.STOPS]

@@ -1,0 +1,181 @@
+"""What it costs when the worker that hosts a custom machine stops, and another one waits."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from connect.hosts import election, hosting
+from connect.test_urls import url as url
+from support.polling import until
+from support.sums import Sum
+
+from dengine_sm import connect
+from dengine_sm._loader import load
+from dengine_sm.files import DirectoryLock
+from dengine_sm.node._internal import core_of
+
+
+@pytest.fixture
+def data(tmp_path):
+    return tmp_path / "data"
+
+
+@pytest.fixture
+def opened():
+    with ExitStack() as stack:
+        yield lambda *args, **options: stack.enter_context(connect(*args, **options))
+
+
+@pytest.fixture
+def calls():
+    return []
+
+
+@pytest.fixture
+def machine(calls):
+    class Watched(Sum):
+        """Notes its calls once it has a state, which it lacks in the loader's trial."""
+
+        may_load = threading.Event()
+
+        def apply(self, command):
+            calls.append(f"apply {self.snapshot_format}")
+            return super().apply(command)
+
+        def save(self, path):
+            calls.extend(["save"] * bool(self.total))
+            super().save(path)
+
+        def load(self, path):
+            super().load(path)
+            calls.extend(["load"] * bool(self.total))
+            assert not self.total or self.may_load.wait(100)
+
+    Watched.may_load.set()
+    yield Watched
+    Watched.may_load.set()
+
+
+@pytest.fixture
+def upgraded(machine):
+    class Next(machine):
+        snapshot_format, readable_formats = "sum/2", ("sum/1",)
+
+    return Next
+
+
+@pytest.mark.parametrize("place", ["data", pytest.param("url", marks=pytest.mark.slow)])
+def test_a_host_leaves_its_snapshot_to_a_waiting_worker(request, place, opened, machine, calls):
+    where = request.getfixturevalue(place)
+    host, worker = opened(machine, where), opened(machine, where)
+    worker.execute(b"add 1")
+
+    host.close()
+    assert worker.query(b"total") == b"1"
+    assert calls == ["apply sum/1"] * 2
+
+    worker.close()
+    assert calls[2:] == ["save", "load", "save"]
+
+
+def test_before_a_long_replay_the_host_saves_and_serves_during_the_trial(
+    data, opened, machine, calls
+):
+    host, worker = opened(machine, data), opened(machine, data)
+    worker.execute(b"add 1")
+    core_of(hosting(host).node).applier.work_s += 3
+    machine.may_load.clear()
+
+    with ThreadPoolExecutor() as pool:
+        closing = pool.submit(host.close)
+        until(lambda: "load" in calls)
+        assert worker.query(b"total") == b"1"
+        machine.may_load.set()
+        closing.result()
+
+    assert worker.query(b"total") == b"1"
+    assert calls == ["apply sum/1", "save", "load", "save", "load"]
+
+
+def test_a_host_saves_after_all_if_the_worker_stops_too(
+    data, opened, machine, upgraded, calls, monkeypatch
+):
+    host, worker = opened(machine, data), opened(machine, data)
+    worker.execute(b"add 1")
+    monkeypatch.setattr(election(worker), "_may_start", lambda: False)
+    core = core_of(hosting(host).node)
+
+    with ThreadPoolExecutor() as pool:
+        closing = pool.submit(host.close)
+        until(lambda: core.owes_snapshot)
+        worker.close()
+        closing.result()
+
+    assert opened(upgraded, data).query(b"total") == b"1"
+    assert "apply sum/2" not in calls
+
+
+def test_workers_that_stop_at_once_leave_a_snapshot(data, opened, machine, upgraded, calls):
+    workers = [opened(machine, data) for _ in range(3)]
+    for worker in workers:
+        worker.execute(b"add 1")
+
+    with ThreadPoolExecutor() as pool:
+        [*pool.map(lambda one: one.close(), workers)]
+
+    assert opened(upgraded, data).query(b"total") == b"3"
+    assert "apply sum/2" not in calls
+
+
+def test_a_next_version_that_starts_during_a_handover_lets_the_old_one_save(
+    data, opened, machine, upgraded, calls, monkeypatch
+):
+    monkeypatch.setattr("dengine_sm._connect.election_loop._HANDOVER_MS", 100_000)
+    host, worker = opened(machine, data), opened(machine, data)
+    worker.execute(b"add 1")
+    core, new = core_of(hosting(host).node), connect(upgraded, data)
+
+    with ThreadPoolExecutor() as pool, monkeypatch.context() as patch:
+        patch.setattr(election(worker), "_may_start", lambda: False)
+        pool.submit(host.close)
+        until(core.stopped.is_set)
+        until(lambda: "lower version" in hosting(new).obstacle)
+        patch.undo()
+
+    with new:
+        assert new.execute(b"add 1") == b"2"
+    assert calls.count("apply sum/2") == 1
+
+
+def test_a_client_or_edited_code_is_no_reason_to_skip_the_snapshot(data, opened, machine, calls):
+    class Edited(machine):
+        snapshot_format = "sum/1"
+
+        def query(self, query):
+            return b"edited"
+
+    for other, options in [(machine, {"host": False}), (Edited, {})]:
+        host = opened(machine, data)
+        host.execute(b"add 1")
+        waiting = opened(other, data, **options)
+        calls.clear()
+
+        host.close()
+
+        assert calls[0] == "save"
+        waiting.close()
+
+
+def test_a_standby_runs_the_loaders_trial_once(data, machine, monkeypatch):
+    trials, check = [], load.check_machine
+    monkeypatch.setattr(load, "check_machine", lambda *args: trials.append(1) or check(*args))
+    data.mkdir()
+
+    with ExitStack() as stack:
+        with DirectoryLock(data).held():
+            stack.callback((standby := connect(machine, data)).close)
+            until(lambda: "in use" in hosting(standby).obstacle)
+        assert standby.execute(b"add 1") == b"1"
+
+    assert len(trials) == 1
