@@ -47,6 +47,8 @@ class SnapshotExchange:
                 break  # nothing more is noted of a mark that newer ones have displaced
             live = {one.name for one in await client.members()}
             awaited = live - {own, *self._awaiting_handover()}
+            if mark.is_optional:  # hosts that tell a duty skip it, or have stopped
+                awaited -= follower.decoder.duties.keys()
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):
                     await follower.until(partial(_is_answered, mark, awaited))

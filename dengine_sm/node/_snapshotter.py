@@ -192,7 +192,8 @@ class Snapshotter:
         takes_turns = log is not None
         async with nullcontext() if log is None else self.turns.turn(log):
             if takes_turns:
-                await self._adopt_published()
+                with suppress(DEngineError):  # then this host takes its own
+                    await self._adopt_published()
             if self._applier.is_stopping:
                 return
             if self._is_due():
@@ -263,7 +264,7 @@ class Snapshotter:
         """Return the newest snapshot that any node of the log can install."""
         if (log := offered(self._shared, SupportsVersions)) is not None:
             return await log.newest_published()
-        return self.newest.metadata if self.newest else None
+        return newest.metadata if (newest := self.newest_regular) else None
 
     async def require(self, index: int) -> None:
         """Take a snapshot that reaches an index; after a failure, `run` retries."""

@@ -170,7 +170,7 @@ async def test_interim_snapshots_neither_pile_up_nor_shorten_the_history(start, 
     assert (stored(node), node.status().first_index) == ([4, 1], 1)
 
 
-async def test_interim_snapshots_put_off_no_regular_one(start, tmp_path):
+async def test_interim_snapshots_put_off_no_regular_one(start):
     history, snapshot = HistorySection(max_age_s=FOR_EVER_S), SnapshotSection(min_log_bytes=3000)
     node = await start("a", Sum, is_shared=False, history=history, snapshot=snapshot)
     snapshotter = core_of(node).snapshotter
@@ -182,7 +182,7 @@ async def test_interim_snapshots_put_off_no_regular_one(start, tmp_path):
     await settled(node, await work(node))
     os.utime(snapshotter.newest_regular.directory, (0, 0))
     await node.propose(b"add 1")
-    await until_async(lambda: stored(node) == [6, 4, 1])
+    await until_async(lambda: snapshotter.newest_regular.metadata.last_included.index == 6)
 
 
 async def test_a_backup_gets_no_interim_snapshot_and_a_purge_deletes_it(start, tmp_path):
@@ -195,6 +195,18 @@ async def test_a_backup_gets_no_interim_snapshot_and_a_purge_deletes_it(start, t
     assert max(int(one.name) for one in target.glob("snapshots/*/*")) < index
     await purge(node)
     assert min(stored(node)) > index
+
+
+async def test_a_stop_gives_the_backup_its_last_snapshot_also_if_that_was_interim(start, tmp_path):
+    (target := tmp_path / "backup").mkdir()
+    node = await start("a", Sum, is_shared=False, backup=BackupSection(target=str(target)))
+    for _ in range(2):
+        await settled(node, index := await work(node))
+        await core_of(node).shipper.flush()
+
+    await node.stop()
+
+    assert max(int(one.name) for one in target.glob("snapshots/*/*")) == index
 
 
 async def test_under_a_retention_hosts_keep_their_interim_snapshots_local(start, machine):
