@@ -20,6 +20,7 @@ from dengine_sm._connect.host_part import HostPart
 from dengine_sm._connect.processes import LiveProcesses
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.start_failures import not_deployed
+from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import DataLossError
@@ -71,6 +72,8 @@ class NodeRunner:
         """The identity of the log at the URL, which this process remembers in place of a disk."""
         self._sockets: dict[Path, tuple[int, int] | None] = {}
         """The socket files of the running node, as it has made them."""
+        self._checked: dict[tuple[str, str], MachineSource] = {}
+        """A standby builds a node for each try of the lock, and must not repeat the trial run."""
 
     def note_data(self) -> None:
         """Remember which data a node has served, in this process or in another."""
@@ -96,8 +99,8 @@ class NodeRunner:
         """Tell whether other processes can still reach the running node."""
         return all(made and made == _identity(path) for path, made in self._sockets.items())
 
-    async def start(self, stack: AsyncExitStack) -> Node:
-        """Start a node and serve it, until the stack unwinds."""
+    async def start(self, stack: AsyncExitStack, waiting_workers: Callable[[], list[bool]]) -> Node:
+        """Start a node and serve it, until the stack unwinds; see `Role.waiting_workers`."""
         hosting, directory = self._hosting, self._directory
         sockets = self._part.sockets(directory)
         role = Role(
@@ -108,6 +111,8 @@ class NodeRunner:
             known_log=self._known_log,
             head_start=self._head_start,
             on_applied=sockets.on_applied,
+            waiting_workers=waiting_workers,
+            checked=self._checked,
         )
         node, servers = build_as(role, self.builder()), list[NodeServer]()
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock

@@ -30,10 +30,11 @@ from dengine_sm.log._header_keeper import HeaderKeeper
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
 from dengine_sm.log._outage import Outage
-from dengine_sm.log._records import Position, Retention
+from dengine_sm.log._records import Duty, Position, Retention
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_exchange import SnapshotExchange
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
+from dengine_sm.log._version_entries import Change
 from dengine_sm.log.contract import Batch, Committed, SnapshotMark, SupportsHurry
 from dengine_sm.log.store import Identity, LogStore, MissingLogError, StoreUnavailableError
 
@@ -324,6 +325,24 @@ class SharedLog:
         """Store a mark; it counts unless another node's is on its way."""
         await self._appender.store("mark", _records.pack_mark(self.position.sequence))
 
+    async def request_own_snapshot(self) -> None:
+        """Store a mark that the other nodes skip."""
+        mark = _records.pack_mark(self.position.sequence, is_optional=True)
+        await self._appender.store("mark", mark)
+
+    def is_mark_optional(self, index: int) -> bool:
+        """Tell whether the mark after an entry is such a one."""
+        mark = self._follower.decoder.marks.get(index)
+        return mark is not None and mark.is_optional
+
+    async def tell_duty(self, duty: Duty) -> None:
+        """Tell the other nodes what this one is doing; return when it has read that far."""
+        await self._membership.tell_duty(duty)
+
+    def duties(self) -> dict[str, Duty]:
+        """Return the duties by node, in the order of their changes; some nodes may be gone."""
+        return self._follower.decoder.duties
+
     @property
     def retention(self) -> Retention:
         """The retention that is stored in the log."""
@@ -353,6 +372,15 @@ class SharedLog:
         published = await self._manifest.published()
         return published[0].metadata if published else None
 
+    async def other_nodes(self) -> set[str]:
+        """Ask which other nodes are live."""
+        return {one.name for one in await self._client.members()} - {self.node_name}
+
+    async def version_entries(self) -> dict[int, Change]:
+        """Read to the end; return the version entries, by the index of the entry before each."""
+        await self.read_barrier()
+        return self._follower.decoder.changes
+
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
         """Return when a published snapshot reaches a version entry, or this node has to take it."""
         await self._snapshots.wait_for_handover(index, has_replayed=has_replayed)
@@ -374,7 +402,8 @@ class SharedLog:
 
     def skip_mark(self, index: int) -> None:
         """Tell the other nodes soon that this one takes no snapshot at a mark."""
-        if mark := self._follower.decoder.marks.get(index):
+        mark = self._follower.decoder.marks.get(index)
+        if mark is not None and self.node_name not in mark.told:
             mark.is_skipped = True
 
     def compare_snapshots(self, format: str) -> None:
