@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dengine_sm._base.greenlets import beside_the_hub
+from dengine_sm._base.os_errors import reason_of
 from dengine_sm._base.platform import lock, sync
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
 from dengine_sm.errors import StorageError
@@ -109,7 +110,7 @@ class DirectoryTarget:
             yield
             self._require_present()
         except OSError as exc:
-            text = f"{self.name}: cannot {action}: {exc.strerror or exc}"
+            text = f"{self.name}: cannot {action}: {reason_of(exc, self._root)}"
             raise TargetUnavailableError(text, path=self._root) from exc
 
     def _require_present(self) -> None:

@@ -14,6 +14,7 @@ from traceback import walk_stack
 from typing import Any
 
 from dengine_sm._base.frames import current_frames
+from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.places import defined_at, raised_at, running_at
 from dengine_sm._base.scratch import scratch_directory
@@ -76,7 +77,8 @@ def check_machine(
     """
     with scratch_directory("dengine-sm-check-") as root:
         try:
-            machine = create(root / "structure")
+            with catchable():
+                machine = create(root / "structure")
             findings = check_and_warn(name, machine)
         except Exception as exc:
             findings = [f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"]
@@ -156,7 +158,8 @@ class _Run:
     def _run_and_clean_up(self) -> None:
         for work in (self._run, self._cleanup.close):
             try:
-                work()
+                with catchable():
+                    work()
             except Exception as exc:
                 self._report(exc)
 
@@ -231,7 +234,7 @@ class _EngineRun(_Run):
     def _delete_rows(self) -> None:
         """Leave no test rows on a server, even if the engine cannot destroy its state."""
         step, engines = self.step, [*self._engines]  # a failure is reported after this
-        with suppress(Exception):
+        with suppress(Exception), catchable():
             self._open("first").write(dict.fromkeys(self._written))
         self._close_all()
         self.step, self._engines = step, engines
@@ -301,7 +304,8 @@ class _EngineRun(_Run):
         """Compare a read, unless its kind has failed before; a failure does not end the run."""
         if compare.__qualname__ not in self._wrong:
             try:
-                compare(*arguments)
+                with catchable():
+                    compare(*arguments)
             except Exception as exc:
                 self._wrong.add(compare.__qualname__)
                 self._report(exc)
@@ -342,7 +346,7 @@ class _MachineRun(_Run):
             await self._exercise()
         finally:
             for machine in self._running:
-                with suppress(Exception):  # there is a finding already
+                with suppress(Exception), catchable():  # there is a finding already
                     await awaited(machine.stop())
 
     async def _start(self, machine: StateMachine) -> StateMachine:

@@ -556,10 +556,10 @@ class Snapshotter:
         if not self._log.is_shared:  # whose servers have the history
             with storage_errors(self._store.directory, "read"):
                 count = self.kept_count(self._starts(listed), is_extra=is_interim)
-        if count > len(listed):
-            return
-        if index := await in_thread(self._store.keep, LEAST, listed[count - 1]):
-            await self._log.purge(self.purgeable(index))
+        if count <= len(listed):
+            if index := await in_thread(self._store.keep, LEAST, listed[count - 1]):
+                await self._log.purge(self.purgeable(index))
+        self._manager.forget_answers(self.previous_index)
 
     def _starts(self, listed: Sequence[PublishedSnapshot]) -> Iterator[tuple[float, int]]:
         now_s, size_bytes = time.time(), 0
