@@ -12,4 +12,7 @@ The `Router` runs in a background thread. So does the `ElectionLoop`, which carr
 This folder serves any machine, and asks it through `Hosted` and `HostPart`. The `custom_` files
 answer for a custom machine. `application/_hosted/connect/` answers for a `Machine`, and has the
 first two paths.
+
+If the directory, its log or its sockets are replaced or deleted, no write into the old files is
+acknowledged. The node restarts on the new files; while there are none, calls raise `DataLossError`.
 """

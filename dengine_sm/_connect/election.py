@@ -8,6 +8,9 @@ Every process follows the same rules:
 - The host deploys its code when a process with that code has sent a command, or when no process
   has other code. A timer that is due is reason enough, unless the deploy loses something.
 - A process sets the retention at most once, so no reconnect or takeover brings an old one back.
+  A longer one also takes effect when its process hosts, and no live process has other code.
+- When an older worker takes over, its schedules return, unless a newer live process declares the
+  stored ones. Only a newer process edits a schedule that a live process declares.
 - A process with `host=False` never claims the node, that is, never asks to host it.
 - A host that is not the service leaves the node to a process that is, or that can become it.
 - A host whose code would answer other processes wrongly gives way to them.

@@ -1,4 +1,8 @@
-"""Decides whether a process tries again after its node has failed to start."""
+"""Decides whether a process tries again after its node has failed to start.
+
+After a custom machine has raised in `apply`, each worker tries one start. Its calls then raise the
+cause, and trigger another start at most every 10 s. The outcome of a command in flight is unknown.
+"""
 
 from __future__ import annotations
 

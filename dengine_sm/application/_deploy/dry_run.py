@@ -5,6 +5,9 @@ killed has changed nothing. The same rows serve the queries of a process that ha
 and `dengine-sm plan` discards them.
 
 Others may write during the scan. Their effects are noted, and only those rows are checked again.
+
+Until the commit, a deploy needs memory for each new index (about 300 bytes a row), each converted
+list or set, each table whose keys grow, and up to 256 MiB of converted rows of each indexed table.
 """
 
 from __future__ import annotations

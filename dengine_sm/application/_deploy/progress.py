@@ -1,6 +1,9 @@
 """Shows how far a deploy has checked the rows.
 
 The other nodes of a cluster read it in the row `CHECKS`, which has `{node: [time, progress]}`.
+
+The status shows it after a second. In JSON, each item has `field`, `checked` and `rows`, and the
+`node` of a cluster or the `process` on this host.
 """
 
 from __future__ import annotations

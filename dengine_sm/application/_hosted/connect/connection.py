@@ -127,7 +127,15 @@ class Connection(_Base[M], BlockingBase):
         return Keyed(self, check_key(key))
 
     def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a query; it sees every command that has returned, in any process."""
+        """Run a query; it sees every command that has returned, in any process.
+
+        A local query runs in the caller's thread, without a time limit. An exception from a signal
+        handler, such as a framework's timeout, interrupts it and reaches the caller unchanged.
+
+        The process that runs the node answers if the query cannot run locally, if this code is too
+        old for the data, or if the state is damaged. The query then does not see the caller's
+        context variables, and the caller logs a warning if that process has other code.
+        """
         with spans.of_call(call, "caller"):
             schema_error = None
             try:
@@ -143,7 +151,11 @@ class Connection(_Base[M], BlockingBase):
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Generator[R, None, None]:
-        """Yield what a query returns, and again whenever that has changed; outlasts a takeover."""
+        """Yield what a query returns, and again whenever that has changed; outlasts a takeover.
+
+        The query runs again only when rows that it read have changed, or if it reads `self.now`.
+        While the node is cut off from a shared log, the watch yields nothing.
+        """
         call = own_method(Query, call, self._machine)
         watch = _Watch(call.to_bytes(args, kwargs))
         try:
@@ -170,7 +182,8 @@ class Connection(_Base[M], BlockingBase):
 class AsyncConnection(_Base[M], AsyncBase):
     """A `Connection` whose calls are awaited; made by `connect_async`, for any event loop.
 
-    Cancelling a call does not take its command back.
+    Cancelling a call does not take its command back. A local query runs in a worker thread, so that
+    the event loop stays responsive.
     """
 
     async def open(self) -> None:

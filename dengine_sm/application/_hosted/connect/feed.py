@@ -5,6 +5,8 @@ framing is that of the command socket, but the socket is another one: a hosting 
 would append an unknown request to the log.
 
 Nothing is written to disk, so a cache may be deleted, and a purge has no further file to erase.
+
+The last 16 MiB of entries stay in memory; a replica that lags by more is loaded again.
 """
 
 from __future__ import annotations

@@ -9,6 +9,11 @@ barrier; a read-only connection reads the servers of a shared log itself.
 
 Otherwise, and whenever a local read fails, the host answers; a read-only connection loads a replica
 of any size instead. Only the host repairs the state.
+
+Each query pins a view of the state, and applies the log's later effects on top, up to the end that
+is synced. A worker's replica omits the idempotency keys, so they do not count toward its size.
+`machine.replica_warnings` in the status repeats the warning of each worker whose replica is nearly
+full or outgrown.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The replica of a read-only connection to a shared log. It only reads, and joins no cluster."""
+"""The replica of a read-only connection to a shared log. It only reads, and joins no cluster.
+
+It appends no entry, creates no log, and holds up no deploy or purge. If the entries that it needs
+were purged, it loads the newest snapshot. If the log is replaced, or restored to before what it has
+read, queries raise `DataLossError`.
+"""
 
 from __future__ import annotations
 

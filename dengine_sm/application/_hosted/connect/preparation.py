@@ -3,6 +3,9 @@
 The process reads the state as a local query does, and builds its new indexes on that copy. Its node
 then starts from this work, so the other processes' commands wait only for what has changed since.
 A lock lets one process of a directory do that at a time.
+
+On `file`, the copy is a second state in memory, which the node then keeps. On `sqlite` and `lmdb`,
+it is the node's files. A process that cannot read the state takes the node over first.
 """
 
 from __future__ import annotations

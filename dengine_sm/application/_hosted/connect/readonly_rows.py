@@ -1,4 +1,17 @@
-"""The shared reader of a read-only connection, which must never be a burden to the service."""
+"""The shared reader of a read-only connection, which must never be a burden to the service.
+
+No node has to run, but the engine may create or change its lock files. The connection closes the
+files before a fork, unless a query is running. In these cases it loads a replica instead, and keeps
+that until it is closed:
+
+- The engine's plugin is not installed, or `state-*` belongs to another user or is not writable.
+- No node runs, and the next one would check the files first, as on `lmdb` after a kill, or after a
+  clean stop with less than 16 MiB.
+- A query finds damage, or the log has over 256 entries that the files do not have yet.
+- The files grow by 64 MiB during one query. Until then, `sqlite` may delay a few writes by 50 ms.
+
+In the last two cases, the query runs again.
+"""
 
 from __future__ import annotations
 

@@ -32,7 +32,9 @@ def sandbox(
     """Run a test on empty, temporary data, with a clock that moves only when the test moves it.
 
     Within the block, all connections of this process to the same directory use the temporary one.
-    The real directory and its backup are left alone, so their time cannot be moved.
+    That includes the connections that tasks make; a forked process gets a `ConfigError`. The
+    temporary directory has the default configuration and backend. The real directory and its backup
+    are left alone, so their time cannot be moved. After the block, the `Sandbox`'s methods raise.
 
     Args:
         connection: to a directory; usually the one that the application has made at import.
@@ -40,6 +42,7 @@ def sandbox(
 
     Raises:
         ConfigError: the connection cannot host a directory, or that is in a sandbox already.
+            A shared log, addresses, `readonly=True` and `host=False` are therefore refused.
     """
     if isinstance(cast("object", connection), CustomConnection | AsyncCustomConnection):
         raise ConfigError("sandbox: only for a Machine; give a custom one a temporary directory")
