@@ -19,7 +19,7 @@ T = TypeVar("T")
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
-GUIDE = "docs/howto/upgrade-from-d706cf8.md"
+GUIDE = "docs/compatibility.md"
 
 ATTACHMENTS: dict[str, Callable[[Any], None]] = {}
 """What gives a module its old API, by the module's name; `_compat` fills it."""

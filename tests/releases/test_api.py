@@ -113,7 +113,7 @@ def test_the_names_of_a_release_are_kept(file):
 
 
 def test_the_upgrade_guide_lists_what_is_not_kept():
-    page = HERE.parents[1] / "docs/howto/upgrade-from-d706cf8.md"
+    page = HERE.parents[1] / "docs/compatibility.md"
     guide = {*re.findall(r"\w+", page.read_text())}
     text = "".join(file.read_text() for file in RELEASES)
 
