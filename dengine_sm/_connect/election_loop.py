@@ -5,6 +5,12 @@ to take the lock when that connection ends.
 
 Only the lock keeps two nodes apart. The messages decide who tries first, so a lost one costs time
 and never data: if older code wins the lock, the newer process meets it and asks again.
+
+A stopping host of a custom machine leaves its last snapshot to waiting workers with the same code,
+which replay the log. If that would take longer than a `save` and than 1 s, it first takes an
+interim snapshot. If no worker locks the directory within 3 s, it starts again and takes the
+snapshot. It also takes one if a waiting worker has other code or is older than 0.6.0, or if only
+connections with `host=False` remain.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Turns the location and the arguments of `connect` into a directory, or into addresses."""
+"""Turns the location and the arguments of `connect` into a directory, or into addresses.
+
+The directory of a URL is a cache in `dengine-sm-UID/`, under `$DENGINE_SM_CACHE_DIR`, or else under
+`$XDG_CACHE_HOME` or `~/.cache`, or the temporary directory if that is not writable. Its name
+reveals nothing of the URL. A starting node deletes the caches that were not used for 7 days.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What deploy.md and old-and-new-code.md promise, as a model; and random histories to check."""
+"""What docs/applications/deploy.md promises, as a model; and random histories to check."""
 
 from __future__ import annotations
 
