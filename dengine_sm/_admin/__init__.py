@@ -1,5 +1,5 @@
 """Administration: backup, restore, verification, recovery, move and purge.
 
-A purge needs a running node, and a restore to a point in time may read beside one. The others work
-on backups and on the directories of stopped nodes.
+A purge runs in a node, which may be a temporary one, and a restore to a point in time may read
+beside a node. The others work on backups and on the directories of stopped nodes.
 """

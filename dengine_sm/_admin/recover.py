@@ -2,6 +2,11 @@
 
 The chosen source becomes a snapshot, and a new log starts after it. What was found in the data
 directory is moved aside, never deleted.
+
+The old files go to `before-recovery-...`, which is inside `log/` and `snapshots/` if those are
+links or mount points. A copy of a state that was not closed cleanly is not trusted. A recovered
+store has a new cluster id, and its revisions go back; to raise them, back it up, and restore that
+with `--bump-revision`.
 """
 
 from __future__ import annotations

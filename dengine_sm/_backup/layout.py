@@ -15,6 +15,24 @@ empty marks, and no repeated `Branch`.
 A branch is the log of one data directory after `Branch.start`, without gaps. It can be restored
 from each of its snapshots, and from the empty state if it starts at index 0. The newest branch that
 can be restored is the current one. Expiry deletes the oldest snapshots first, then their ranges.
+
+Numbers in names are decimal with leading zeros. Branches, marks and manifests are CBOR maps of
+their fields. A range is CBOR, or above 12 MiB a map with the `prefix` and `count` of its parts:
+
+    [[term, [[time, elapsed, count], ...], [command, ...], [position of an envelope, ...]], ...]
+
+A merged range has up to 4 MiB. Its sources are deleted after it was read back, so ranges may
+overlap. COPY counts the earlier uploads of the same snapshot, and the highest one is read. The
+`settings` of a mark are the writer's retention and a digest of its schema, for `auto_restore`.
+
+A restored directory opens a new branch, and so does a writer that has purged entries before it
+uploaded them. `auto_restore` first creates a branch without a parent or objects, which fences the
+previous writer; readers skip it.
+
+A writer reads its mark before each upload, and replaces the mark before it deletes ranges. So a
+second writer notices the first even after a merge. A mark is written about once a minute and at a
+stop, so a reader cannot tell that the newest ranges after it are missing; the writer's check
+notices that. Release 0.4.0 writes `backup/1`.
 """
 
 from __future__ import annotations

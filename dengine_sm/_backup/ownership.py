@@ -2,6 +2,20 @@
 
 A directory remembers its backup in the file `.backup`. That name begins with a dot, because release
 0.3.0 refuses a directory with any other unknown file.
+
+At a start, `decide` gives these results:
+
+- An empty directory does not start if the target has a backup or is out of reach. If the target is
+  empty too, a new service starts, with a warning.
+- A directory with data begins a backup in a new target, with a snapshot.
+- A directory from `restore --take-over` takes the backup over, unless that has grown since the
+  restore. After `--until` or `--branch`, it does so even then.
+- Another directory, or a copy, does not start. If the target does not answer within 3 s, or the
+  copy has no backup setting, it starts and reports an error. A copy has other inode numbers.
+- A clone of the volume counts as the writer, even without the setting. The first of the two to
+  upload a commit keeps the backup.
+- A writer that was rolled back, as by `recover` or a volume snapshot, starts and reports an error.
+  So does one that was replaced; it notices that at its next upload, or within about a minute.
 """
 
 from __future__ import annotations

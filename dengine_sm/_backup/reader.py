@@ -1,4 +1,15 @@
-"""The history in a continuous backup, read beside its writer. Nothing is changed."""
+"""The history in a continuous backup, read beside its writer. Nothing is changed.
+
+A reader repeats its first request for 3 s, and each later one for 60 s. It then fails with the
+target's error, and never reports an outage as damage. A missing or damaged object has this effect
+on a restore:
+
+- For a range of the log after the newest snapshot, it fails, and names the last sound log index.
+- For an earlier range, or the snapshot that the history begins with, it warns, and leaves out the
+  history before the next snapshot. It fails if `--since` asks for that history.
+- For a later snapshot, it warns, and restores everything from the log.
+- For the record of a timeline, it reads the copy in another object.
+"""
 
 from __future__ import annotations
 

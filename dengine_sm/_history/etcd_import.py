@@ -1,4 +1,11 @@
-"""Writes key-value snapshots for `restore`: from a snapshot of etcd, or with a higher revision."""
+"""Writes key-value snapshots for `restore`: from a snapshot of etcd, or with a higher revision.
+
+A snapshot of etcd needs the checksum that `etcdctl` appends, so a copy of `member/snap/db` is
+refused. Keys keep their revisions, their versions, and the history since the last compaction.
+Leases keep their ids and keys, and their TTLs start again, or from etcd's last checkpoint; a
+negative lease id is refused. Users, roles and whether authentication is enabled are kept. Passwords
+are dropped, because etcd stores bcrypt hashes, and so are members and alarms.
+"""
 
 from __future__ import annotations
 

@@ -74,12 +74,18 @@ class Client:
     Every failure is a `ClientError`; when `outcome_known` is False, a write may or may not have
     happened. A call from another event loop than that of the first one raises `RuntimeError`.
 
+    A proxy's own HTTP errors become a `ClientError` too. 429, 502, 503 and 504 have the code
+    `UNAVAILABLE`; 401, 403 and 404 have `UNAUTHENTICATED`, `PERMISSION_DENIED` and `UNIMPLEMENTED`;
+    400 has `INTERNAL`, and any other `UNKNOWN`. The outcome of a write is known only after 401,
+    403, 404 and 429.
+
     Args:
         target: `HOST:PORT` or URL of a node's server, or several with commas between them.
             `https://` enables TLS, by default with the system's CAs. `unix:/PATH` is one Unix
             socket.
         targets: those of the other nodes.
-        timeout_s: for each call.
+        timeout_s: for each call. Each address gets an equal share of it, but a write that may have
+            been sent waits for its result until all of it has passed.
         token: of a user, to log in.
         user: name and password, instead of a token.
         ssl_context: encrypts, and checks the servers; such as
@@ -279,7 +285,7 @@ class Client:
 
         When the connection breaks, or the node is cut off from its log, it resumes at any server.
         Once it has begun, it waits for a server as long as it takes. A timeout around `anext` does
-        not end it.
+        not end it. The changes of one transaction arrive consecutively, with the same revision.
 
         Args:
             key: one key.

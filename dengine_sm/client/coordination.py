@@ -82,7 +82,11 @@ class Lease:
         return self._left_s() > 0
 
     async def wait_lost(self) -> None:
-        """Return when it is not held any more."""
+        """Return when it is not held any more.
+
+        The client counts the TTL from before it sent its last renewal, so it considers the lease
+        lost before the server does. The server rejects a put with an expired lease.
+        """
         await asyncio.wait([self._renewing])
 
     def _left_s(self) -> float:

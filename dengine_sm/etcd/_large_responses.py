@@ -1,4 +1,21 @@
-"""Long answers of etcd's calls: made one at a time, so that their memory is bounded."""
+"""Long answers of etcd's calls: made one at a time, so that their memory is bounded.
+
+A range, a transaction or a delete with `prev_kv` may return `max_range_bytes` of keys and values, 1
+GiB by default, over gRPC and as JSON. A larger response is refused, and nothing is written.
+`RangeStream` has no maximum.
+
+The node builds and sends responses above `max_answer_bytes` (20 MiB) one at a time; smaller ones do
+not wait for them. One takes two to five times its size in memory, and more if its keys and values
+are short. Lower `max_range_bytes` if the store is large for its host. While others wait, the node
+disconnects a client that reads nothing for 10 seconds, or less than 4 MiB/s on average.
+
+A transaction whose ranges overlap may return 32 MiB; if it only reads, it may return
+`max_answer_bytes` if that is more. Ranges between two writes, the `prev_kv` of puts, and the
+`prev_kv` of deletes after a write may have 32 MiB together.
+
+A request that writes and returns more than 32 MiB reads its response from the history after the
+commit. If a compaction comes first, it fails with `INTERNAL` and `the request is committed`.
+"""
 
 from __future__ import annotations
 

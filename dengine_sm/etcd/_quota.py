@@ -1,4 +1,14 @@
-"""The quota and the alarms: refuses writes that add data while space is short."""
+"""The quota and the alarms: refuses writes that add data while space is short.
+
+With `quota_bytes` in `[server]`, the node raises the `NOSPACE` alarm when a write would take the
+stored state over that size. It then refuses puts, transactions with a put, and new leases with
+`database space exceeded`. This applies to all clients, and to every command of an application.
+Reads, deletes and lease renewals continue.
+
+If the disk of the log is full, etcd clients get the same error and alarm, also for deletes and
+renewals. That alarm ends with the next successful write. `/health` reports alarms, except those
+named as in `/health?exclude=NOSPACE`.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,71 @@
 """The key-value commands and their encoding, command set `kv/3`.
 
 A command is one CBOR array in deterministic encoding: its number, then its fields. Fields at the
-end that have their defaults are left out. `docs/reference/commands.md` has the CDDL.
+end that have their defaults are left out. `Node.propose` and `Client.apply` take this encoding
+(RFC 8949, core deterministic encoding). In CDDL:
+
+    command = change / open-session / in-session / configure / set-users
+    change = put / delete / compare-and-swap / transaction / grant-lease / keep-alive
+             / revoke-lease / compact
+    operation = put / delete / range / transaction
+
+    put              = [1, key: bytes, value: bytes / null, ? ttl_ms: number / null, ; null
+                        ? lease: uint / null, ? returns_previous: bool]              ; 0, false
+    delete           = [2, key: bytes, ? end: bytes, ? returns_previous: bool]       ; h'', false
+    compare-and-swap = [3, key: bytes, expected: bytes / null, new: bytes / null]
+    open-session     = [4]
+    in-session       = [5, session: number, sequence: number, change]
+    configure        = [6, max_key_bytes: number, max_value_bytes: number, max_sessions: number,
+                        history_bytes: number]
+    transaction      = [7, ? [* compare], ? [* operation], ? [* operation]]
+    range            = [8, key: bytes, ? end: bytes, ? limit: uint, ? revision: uint,
+                        ? order: "none" / "ascend" / "descend",
+                        ? target: "key" / "version" / "create" / "mod" / "value",
+                        ? keys_only: bool, ? count_only: bool,
+                        ? min_mod_revision: uint, ? max_mod_revision: uint,
+                        ? min_create_revision: uint, ? max_create_revision: uint]
+    compare          = [9, key: bytes, target: "value" / "version" / "create" / "mod" / "lease",
+                        relation: "=" / "!=" / "<" / ">", ? operand: bytes / uint, ? end: bytes]
+    grant-lease      = [10, ttl_ms: number, lease: number]
+    keep-alive       = [11, lease: number]
+    revoke-lease     = [12, lease: number]
+    compact          = [13, revision: uint]
+    set-users        = [14, ? revision: uint, ? users: bytes]                        ; 0, h''
+
+    number = 1..9223372036854775807
+
+A range is a `key` with an `end`: empty for that key alone, a zero byte for all keys from `key` on,
+or otherwise the exclusive upper bound.
+
+The store has a revision, initially 1. A command that changes keys increments it once, however many
+it changes. Each key has the revision that created it, that of its latest change, and a version that
+counts its puts.
+
+The result of an applied `put`, `delete`, `compare-and-swap` or `compact` is the store's revision, 8
+bytes big-endian. `decode_answer` decodes the result of a transaction or a lease command.
+
+Earlier states stay readable, for `range` with a `revision` and for `Node.events`, back to the
+latest `compact`. When the history is larger than `history_bytes`, about half of it is dropped. A
+change counts as its key, its previous row, and 128 bytes.
+
+A lease expires `ttl_ms` after it was granted or kept alive, by the log's elapsed time, and its keys
+are deleted in one revision. A `put` detaches a key from its lease, unless it names the lease again
+or has `null` there. A `put` with `ttl_ms` creates a lease for that key alone, with a negative id.
+
+`open-session` returns the session's id, 8 bytes big-endian. An `in-session` command is executed
+once; a retry returns the same result. Idle sessions expire.
+
+The state stores the latest `set-users` command: the users and permissions of all nodes, in an
+internal encoding. A `set-users` command is rejected unless its revision is the stored one plus 1;
+the result's value is then the stored command.
+
+A rejected command changes nothing, and the value of its result is one of the reasons in
+`_results.py`. It is `session unknown` if the session has expired, and `sequence passed` if the
+session has executed a higher sequence. There is no value for a malformed command, for a
+`compare-and-swap` that found another value, or if there are `max_sessions` sessions.
+
+`configure` sets the limits for the commands that follow, on every replica. A node sends it when its
+`[state_machine.options]` differ from the stored limits.
 """
 
 from __future__ import annotations
@@ -39,7 +103,17 @@ class Put:
 @keeps_defaults
 @attrs.frozen
 class Delete:
-    """Make a key absent, or all keys of a range; applied also when there is none."""
+    """Make a key absent, or all keys of a range; applied also when there is none.
+
+    Deleting a range is atomic for any number of keys, and so is revoking a lease. A command that
+    scans over 4,096 rows is applied in a thread. Meanwhile, reads see the earlier state, but
+    linearizable reads in a cluster wait. Lease renewals are answered at once, with the earlier
+    revision. Other writes commit, and get their results afterwards.
+
+    On `file`, reads pause briefly, and the first range read, range delete or snapshot after a start
+    sorts all keys. On `rocksdb`, a range read next to many deleted keys is slow until a compaction
+    or `defrag`.
+    """
 
     key: bytes
     end: bytes = b""

@@ -5,6 +5,10 @@ After the header, entry `i` has the slot `i % _SLOTS`, with its index and two ch
 the command starts from that of the answer, the entry's times and the machine's version. So it
 matches only if the note is whole, and is about the same entry under the same `snapshot_format`.
 The times are integers, whose `hash` is equal in all processes.
+
+The file `.answer-checksums` has 4 MiB, for the last 262,144 entries, and may be deleted. Backups do
+not have it, and a purge erases the notes of purged entries. Of a rejection, only the outcome is
+noted.
 """
 
 from __future__ import annotations

@@ -11,6 +11,29 @@ STATES         the state directories that a node created; it deletes no others
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots.py`
+
+The directory, `log/` and `snapshots/` may each be a mount point or a symbolic link. A node ignores
+files that it did not create, such as `lost+found`, and does not delete them. When it deletes an old
+snapshot, it moves such files to `snapshots/kept-from-...`. It leaves an old snapshot or state in
+place if that is a link or a mount point.
+
+LOCK has the process id. These files are CBOR and a CRC-32:
+
+    STATE       1: [state directory, backend, closed, boot id, device, inode, machine format, term,
+                   index]; any later version begins with its number
+                2: [2, the fields of version 1, session table], once a session was used. A start
+                   replays the log from the table's index to that of the state. 0.3.0 refuses it.
+                3: [3, the fields of version 2, the version that has opened the files], until a
+                   custom machine's version entry is applied
+    STATES      [1, [name, ...]]
+    CLUSTER_ID  [1, id]; a node creates a random id if the file is missing or damaged. A cluster
+                derives its id from the name and the identity of its shared log.
+    .backup     [1, {field: value}]: the target, and the identity of its writer
+    state-<n>/STATE_ID  [id, backend, device, inode], only for a state on a server
+
+Three files are hints that may be deleted. TIMER has the id of the running timer and its count of
+attempts. TASKS has the running tasks, and how often the process has died during each. The third is
+.answer-checksums, which a node replaces if it has another version.
 """
 
 from __future__ import annotations

@@ -126,6 +126,9 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
         Reads and writes go on meanwhile. The disk needs room for the snapshot and the new state.
         For a state in memory, and a machine given as an instance, this only takes the snapshot.
 
+        It fails if writes get 256 MiB ahead of the new state. A snapshot or a backup that is under
+        way at the switch finishes on the old state.
+
         Raises:
             StorageError, SnapshotError: the old state stays in use; the node goes on.
             NotRunningError: the node is stopped.

@@ -1,4 +1,9 @@
-"""Installs a snapshot in a scratch directory, to see that the machine can read what it wrote."""
+"""Installs a snapshot in a scratch directory, to see that the machine can read what it wrote.
+
+The node only warns, and purges as usual, if there is no room, if the state is outside its
+directory, or if the machine was given as an instance. If the second machine has emptied the state
+in use (START-2), the node rebuilds that state, and makes no further trial.
+"""
 
 from __future__ import annotations
 
