@@ -73,7 +73,7 @@ from dengine_sm.users import (
     hash_token,
 )
 
-PAGE = Path(__file__).parents[2] / "docs/howto/serve-other-machines.md"
+PAGE = Path(__file__).parents[2] / "docs/server/http-and-tls.md"
 KV = "/d_engine.client.RaftClientService/"
 OWN = "/dengine_sm.v1.NodeService/"
 ETCD = "/etcdserverpb."
@@ -701,7 +701,8 @@ def test_a_client_command_refuses_an_encrypted_key(certificates: Path, tmp_path:
 def test_the_commands_of_the_how_to_work(tmp_path: Path, certificates: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
-    text = PAGE.read_text().replace("9081", port).replace("db1.example:", "localhost:")
+    section = PAGE.read_text().partition("## Serve other hosts")[2]
+    text = section.replace("9081", port).replace("db1.example:", "localhost:")
     [settings] = re.findall(r"^```toml\n(.*?)^```", text, re.S | re.M)
     _, run, users, use = re.findall(r"^```sh\n(.*?)^```", text, re.S | re.M)
     for file in certificates.iterdir():
