@@ -43,7 +43,7 @@ from dengine_sm.server._monitoring import Monitoring
 from dengine_sm.storage._overlay import Overlay
 
 SECOND, MONTH_S = timedelta(seconds=1), 31 * 86400
-GUIDE = Path(__file__).parents[2] / "docs/howto/observe.md"
+GUIDE = Path(__file__).parents[2] / "docs/operate/operate.md"
 
 
 def price(plans, name):

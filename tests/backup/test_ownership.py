@@ -1,4 +1,4 @@
-"""The table "Which directory may write" of `docs/howto/back-up.md`, as cases of the decision."""
+"""Which directory may write a backup: the list in the module's docstring, as cases."""
 
 from pathlib import Path
 

@@ -289,12 +289,13 @@ def test_other_files_are_not_replaced(name, problem):
 
 @pytest.mark.slow
 def test_the_commands_of_the_guide_print_what_it_says(tmp_path):
-    text = (Path(__file__).parents[2] / "docs/howto/export-to-sql.md").read_text()
+    text = (Path(__file__).parents[2] / "docs/operate/history.md").read_text()
     Path("shop.py").write_text(re.findall(r"```python\n(.*?)```", text, re.S)[0])
     shell = Shell(tmp_path, Path(sys.executable).parent)
     if shell.run("command -v sqlite3 || true") == "":
         pytest.skip("needs the sqlite3 shell")
     shell.run("python shop.py")
 
-    for line, expected in re.findall(r"^\$ (.*)\n(.*)", text, re.M):
+    [commands] = re.findall(r"```console\n(.*?)```", text, re.S)
+    for line, expected in re.findall(r"^\$ (.*)\n(.*)", commands, re.M):
         assert shell.run(line) == expected
