@@ -221,7 +221,7 @@ class OverflowsItsStack(Bank):
 
 
 class ReadsNoLargeBalance(Bank):
-    clause, finding = "APPLY-5", "a read fails"
+    clause, finding = "APPLY-5", "the read (get|ann|bob|cy) fails"
 
     def is_balance(self, balance):
         return balance >= 0

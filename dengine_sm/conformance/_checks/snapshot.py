@@ -17,7 +17,7 @@ from dengine_sm.conformance._checks import optional_methods, small_methods
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations
 from dengine_sm.conformance._engine.operations import run_on_engine
-from dengine_sm.conformance._fuzz import hostile_commands
+from dengine_sm.conformance._fuzz import reloads
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
@@ -69,7 +69,7 @@ class SnapshotChecks:
         """Install a snapshot, apply the rest of the log, and compare results and state."""
         trial.explore(_install_and_go_on)
         if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
-            hostile_commands.renew_often(trial)
+            reloads.reload_and_probe(trial)
         with trial.case(trial.sample(40)) as case:
             small_methods.expect_reset(case)
         if not trial.findings and not trial.is_only_an_engine:  # a short history says more

@@ -1,57 +1,78 @@
-"""Explains why replicas differ: a short history, and the rejected command that left a trace."""
+"""Explains why replicas differ or raise: a short history, and a rejected command's trace."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import attrs
 
-from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.case import Case, Chunks
+from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 
+T = TypeVar("T")
+
 _MOST_REPLAYS = 200
 
 
-def explain(case: Case, steps: Sequence[Entry | None]) -> None:
-    """Keep the first finding only, with the fewest of `Replicas.steps` that lead to it."""
-    del case.findings[1:]  # the others follow from it, and have the same history
-    if not case.findings or case.trial.logs_effects:  # an effect needs all entries before it
-        return
-    trial, steps = case.trial, list(steps)
-    finding, rejected = _replay(trial, steps)
-    if finding is None:  # it depends on the chunks, or is no difference between replicas
-        return
+def run_on_replicas(
+    trial: Trial, chunks: Chunks, run: Callable[[Case, Replicas], None], reads: Reads | None = None
+) -> None:
+    """Run a function on new replicas; keep its first difference or exception, in short form."""
+    steps: list[Sequence[Entry] | None] = []
+    with Case(trial, trial.with_settings(chunks)) as case:
+        replicas = Replicas(case, reads)
+        steps = replicas.steps
+        run(case, replicas)
+    if case.findings:  # later ones follow from the first, and have the same history
+        singles = [entry for step in steps for entry in step or [None]]
+        trial.keep([_explained(case, singles, reads) or case.findings[0]])
+    trial.discard()
+
+
+def shortened(steps: list[T], fails: Callable[[list[T]], object]) -> list[T]:
+    """Remove ever smaller runs of steps, as long as the rest fails."""
     size, end = max(len(steps) // 2, 1), len(steps)
     for _ in range(_MOST_REPLAYS):
         start = max(end - size, 0)
-        fewer = steps[:start] + steps[end:]
-        found, refused = _replay(trial, fewer)
-        if found:
-            steps, finding, rejected = fewer, found, refused
+        if fails(fewer := steps[:start] + steps[end:]):
+            steps = fewer
         if start == 0 and size == 1:
             break
         size, end = (size, start) if start else (size // 2, len(steps))
+    return steps
+
+
+def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Finding | None:
+    """Return the finding of the fewest entries and renewals; None if it depends on the chunks."""
+    trial = case.trial
+    if trial.logs_effects or not _replay(trial, steps, reads)[0]:  # an effect needs all before it
+        return None
+    steps = shortened(steps, lambda fewer: _replay(trial, fewer, reads)[0])
+    finding, rejected = _replay(trial, steps, reads)
     # Only a rejection before the replicas lost their memory can be what they have forgotten.
     renewed = max((at for at, step in enumerate(steps) if step is None), default=0)
     for at, entry in rejected.items():
         without = [*steps[:at], attrs.evolve(entry, data=b""), *steps[at + 1 :]]
-        if at < renewed and _replay(trial, without)[0] is None:
+        if finding and at < renewed and _replay(trial, without, reads)[0] is None:
             what = f"a rejected command left something in memory: {finding.what}"
             cause = f"without the rejected {case.describe(entry.data)}, the replicas agree"
-            finding = attrs.evolve(finding, what=what, history=(*finding.history, cause))
-            break
-    case.findings[:] = [finding]
+            return attrs.evolve(finding, what=what, history=(*finding.history, cause))
+    return finding
 
 
-def _replay(trial: Trial, steps: Sequence[Entry | None]) -> tuple[Finding | None, dict[int, Entry]]:
+def _replay(
+    trial: Trial, steps: Sequence[Entry | None], reads: Reads | None
+) -> tuple[Finding | None, dict[int, Entry]]:
     """Return the first finding, and the rejected entries by their place among the steps."""
     rejected, index = {}, 0
     with Case(trial) as case:
-        replicas = Replicas(case)
+        replicas = Replicas(case, reads)
         for at, step in enumerate(steps):
             if step is None:
                 replicas.renew()

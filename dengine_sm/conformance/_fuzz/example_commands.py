@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -64,6 +64,17 @@ def find_examples(trial: Trial) -> list[Example]:
                 rank = not is_accepted, field.form == "raw", len(field.path)
                 ranked.append((rank, Example(earlier, command, field, is_accepted)))
     return [example for _, example in sorted(ranked, key=lambda pair: pair[0])]
+
+
+def by_kind(commands: Iterable[bytes]) -> list[list[bytes]]:
+    """Group the distinct commands by their most frequent label, which is usually the verb."""
+    labels = {command: _labels(command, fields_of(command)) for command in commands}
+    counts = Counter(label for command in labels for label in labels[command])
+    kinds: dict[Any, list[bytes]] = {}
+    for command in labels:
+        kind = max(labels[command], key=counts.__getitem__, default=None)
+        kinds.setdefault(kind, []).append(command)
+    return [*kinds.values()]
 
 
 def _labels(command: bytes, fields: Sequence[CommandField]) -> list[Any]:

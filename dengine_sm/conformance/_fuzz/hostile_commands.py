@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from functools import partial
 from itertools import chain
 
-from dengine_sm.conformance._fuzz.divergence import explain
+from dengine_sm.conformance._fuzz.divergence import run_on_replicas
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
 from dengine_sm.conformance._harness.case import Case
@@ -40,16 +41,13 @@ def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[b
         if trial.findings or not queue:
             break
         earlier, original, mutants = turn = queue.popleft()
-        with trial.case(at_once(earlier)) as case:
-            _attack(case, original, mutants)
-        trial.discard()
+        run_on_replicas(trial, at_once(earlier), partial(_attack, original, mutants), _ODD_READS)
         if mutants:
             queue.append(turn)
 
 
-def _attack(case: Case, original: bytes, mutants: deque[bytes]) -> None:
+def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replicas) -> None:
     """Apply mutants until one is accepted; later ones could overwrite what it has stored."""
-    replicas = Replicas(case, _ODD_READS)
     for chunk in case.chunks:
         replicas.apply(chunk)
     following = case.trial.rng.choices(case.trial.commands, k=_FOLLOWING)
@@ -72,7 +70,6 @@ def _attack(case: Case, original: bytes, mutants: deque[bytes]) -> None:
             replicas.wait(wait_ms)
         replicas.propose(*commands)
         replicas.compare()
-    explain(case, replicas.steps)
 
 
 def attack_within_chunks(trial: Trial) -> None:
@@ -117,16 +114,9 @@ def look_for_traces(trial: Trial) -> None:
             _renew_after_rejections(trial, [[command] for command in commands], 4)
 
 
-def renew_often(trial: Trial) -> None:
-    """Renew replicas all along a long history, to meet the rare state that a snapshot loses."""
-    count = trial.if_fast(trial.effort(100, 600, 10_000))
-    chunks = [[*trial.rng.choices(trial.commands, k=10), b"\xff"] for _ in range(count)]
-    _renew_after_rejections(trial, chunks, count)
-
-
 def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], most: int) -> None:
-    with trial.case(at_once(*chunks)) as case:
-        replicas = Replicas(case)
+    def run(case: Case, replicas: Replicas) -> None:
+        nonlocal most
         for chunk in case.chunks:
             results = replicas.apply(chunk)
             replicas.compare()
@@ -137,5 +127,5 @@ def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], mos
                 break
         else:
             replicas.renew()
-        explain(case, replicas.steps)
-    trial.discard()
+
+    run_on_replicas(trial, at_once(*chunks), run)

@@ -211,6 +211,20 @@ class Case:
                 self.expect_agreement(what, {name: due[name]}, {name: state[name]})
                 return
 
+    def expect_same_results(
+        self,
+        what: str,
+        entries: Sequence[Entry],
+        one: Sequence[ApplyResult],
+        other: Sequence[ApplyResult],
+    ) -> None:
+        """Note the first entry whose result differs between two runs, with its command."""
+        for at, pair in enumerate(zip(one, other, strict=True)):
+            if pair[0] != pair[1]:
+                command = self.describe(entries[at].data)
+                self.expect_agreement(what, *(f"{command}: {result}" for result in pair))
+                return
+
     def apply(self, driver: Driver, *chunks: Sequence[Entry]) -> None:
         """Apply chunks, and compare their results with those that are due."""
         for chunk in chunks:

@@ -141,7 +141,14 @@ class Driver:
 
     def state(self, more: Reads | None = None) -> dict[str, Any]:
         """Return what each read shows, and what more reads show."""
-        return {name: read(self.machine) for name, read in {**self.reads, **(more or {})}.items()}
+        state = {}
+        for name, read in {**self.reads, **(more or {})}.items():
+            try:
+                state[name] = read(self.machine)
+            except Exception:
+                self.note(f"the read {name}")  # the last line of a history names the finding
+                raise
+        return state
 
     def look(self) -> tuple[LogId | None, dict[str, Any]]:
         """Return id and state without what raises `StorageError`."""

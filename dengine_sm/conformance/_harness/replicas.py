@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import attrs
-
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.contract import ApplyResult, Entry, LogId
@@ -29,33 +27,36 @@ class Replicas:
         self._reads = reads
         self.steady = case.open()
         """This machine never restarts."""
-        self.steps: list[Entry | None] = []
-        """The entries so far; None stands for `renew`."""
+        self.steps: list[Sequence[Entry] | None] = []
+        """The chunks so far; None stands for `renew`."""
         self._last = Entry(0, 1, 1, 1, b"")
-        self._others: dict[str, Driver] = {}
+        self.others: dict[str, Driver] = {}
+        """The replicas that have lost their memory, by their names in findings."""
         self._directory = case.trial.directory()
         if case.trial.subject.is_durable:
-            self._others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+            self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
 
     def apply(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Apply a chunk everywhere, and compare the results."""
-        self.steps += chunk
+        self.steps.append(chunk)
         results = self.steady.apply(chunk)
-        for name, other in self._others.items():
-            observed = other.run(other.machine.apply_chunk(chunk))
-            for pair in zip(results, observed, strict=True):
-                self._case.expect_agreement(f"result of an entry on {name}", *pair)
+        for name, other in self.others.items():
+            try:
+                observed = other.run(other.machine.apply_chunk(chunk))
+            except Exception:
+                other.note_chunk(chunk)
+                raise
+            self._case.expect_same_results(
+                f"result of an entry on {name}", chunk, results, observed
+            )
         self._last = chunk[-1]
         return results
 
     def propose(self, *commands: bytes) -> list[ApplyResult]:
         """Apply commands as the next chunk, at the time of the last entry."""
-        first = self._last.index + 1
-        entries = [
-            attrs.evolve(self._last, index=index, data=command)
-            for index, command in enumerate(commands, first)
-        ]
-        return self.apply(EntryBlock.of(entries))
+        last = self._last
+        times = [(last.time_ms, last.elapsed_ms)] * len(commands)
+        return self.apply(EntryBlock(last.index + 1, last.term, times, [*commands]))
 
     def wait(self, duration_ms: int) -> None:
         """Let time pass, with an empty entry."""
@@ -70,16 +71,12 @@ class Replicas:
 
     def state(self, driver: Driver | None = None) -> dict[str, Any]:
         """Return what the reads show, by default of the steady machine."""
-        driver = driver or self.steady
-        self._case.history.append("a read")  # stays if it raises, and names the finding
-        state = driver.state(self._reads)
-        self._case.history.pop()
-        return state
+        return (driver or self.steady).state(self._reads)
 
     def compare(self) -> None:
         """Expect equal states."""
         due = self.state()
-        for name, other in self._others.items():
+        for name, other in self.others.items():
             last = self._last.log_id if self._last.index else LogId.ZERO
             self._case.expect(f"last_applied() of {name}", last, other.last_applied())
             self._case.expect_same(f"the state of {name}", due, self.state(other))
@@ -88,13 +85,13 @@ class Replicas:
         """Restart one replica, replace the other by a snapshot, and compare."""
         case = self._case
         self.steps.append(None)
-        if _RESTARTED in self._others:
-            case.close(self._others[_RESTARTED])
-            self._others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
-        if _INSTALLED in self._others:
-            case.close(self._others[_INSTALLED])
+        if _RESTARTED in self.others:
+            case.close(self.others[_RESTARTED])
+            self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+        if _INSTALLED in self.others:
+            case.close(self.others[_INSTALLED])
         snapshot = case.snapshot(self.steady)
-        self._others[_INSTALLED] = case.open(name="another machine")
-        self._others[_INSTALLED].state()  # a cache of these answers must not outlast the install
-        self._others[_INSTALLED].install(*snapshot)
+        self.others[_INSTALLED] = installed = case.open(name="another machine")
+        installed.state()  # a cache of these answers must not outlast the install
+        installed.install(*snapshot)
         self.compare()

@@ -21,7 +21,7 @@ from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
 from dengine_sm._base.signatures import offered
-from dengine_sm.conformance._fuzz.example_commands import Example, at_once, find_examples
+from dengine_sm.conformance._fuzz.example_commands import Example, at_once, by_kind, find_examples
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.findings import Finding, shown
@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
 
-_WAITS_MS = st.sampled_from([0, 0, 0, 1, 9, 10, 1000, 3_600_000])
+_WAITS_MS = (0, 0, 0, 1, 9, 10, 1000, 3_600_000)
 MOST_FINDINGS = 10
 _SMALL_BYTES = 4096
 _SLOW_READ_S = 0.002
@@ -196,6 +196,23 @@ class Trial(BaseTrial):
         return drawn + _drawn(self.workload.commands, 200, self.seed)
 
     @functools.cached_property
+    def kinds(self) -> list[list[bytes]]:
+        """The distinct ones of `commands`, grouped by their verbs."""
+        return by_kind(self.commands)
+
+    def mixed(self, *sizes: int) -> Chunks:
+        """Return chunks of these sizes, each with its own odds for the kinds of command.
+
+        With fixed odds, a command that deletes would keep every state small.
+        """
+        rng, chunks = self.rng, []
+        for size in sizes:
+            weights = [rng.expovariate(1) ** 2 for _ in self.kinds]
+            first, *rest = map(rng.choice, rng.choices(self.kinds, weights, k=size))
+            chunks.append([(first, rng.choice(_WAITS_MS)), *((one, 0) for one in rest)])
+        return chunks
+
+    @functools.cached_property
     def examples(self) -> list[Example]:
         """The fields of the commands in `commands`."""
         return find_examples(self)
@@ -270,7 +287,7 @@ class Trial(BaseTrial):
 
 @functools.lru_cache(maxsize=16)
 def _histories(commands: SearchStrategy[bytes]) -> SearchStrategy[Chunks]:
-    entries = st.tuples(commands, _WAITS_MS)
+    entries = st.tuples(commands, st.sampled_from(_WAITS_MS))
     return st.lists(st.lists(entries, min_size=1, max_size=12), min_size=1, max_size=12)
 
 

@@ -62,7 +62,6 @@ def _item_reads(trial: Trial) -> Reads:
 
 
 def _state(trial: Trial, driver: Driver) -> dict[str, Any]:
-    driver.note("a read")
     return driver.state(_item_reads(trial))
 
 

@@ -1,0 +1,109 @@
+"""Finds the rare state that a snapshot or a restart changes (SNAP-2).
+
+A machine is reloaded all along short histories, and its Python objects are compared with those of
+the copy. A difference is no finding, because a correct `save` may sort. It marks a state that is
+worth probing with commands, and only a different answer fails.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import cycle, islice
+from operator import ne
+from types import ModuleType
+
+from dengine_sm.conformance._fuzz.divergence import run_on_replicas
+from dengine_sm.conformance._harness.case import Case, Chunks
+from dengine_sm.conformance._harness.replicas import Replicas
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.entries import EntryBlock
+
+_NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
+"""The objects of these packages are not part of an author's state."""
+_MOST_OBJECTS = 5000
+
+
+_States = dict[frozenset[tuple[str, int]], list[Chunks]]
+"""Histories, by the attributes in which a reloaded copy differs, and roughly by how much."""
+
+
+def reload_and_probe(trial: Trial) -> None:
+    """Reload many states; then probe them, with equal effort for each kind of difference."""
+    states: _States = defaultdict(list)
+    changing: set[int] = set()
+    for _ in range(trial.if_fast(trial.effort(10, 80, 1500))):
+        if not trial.findings:
+            chunks = trial.mixed(*trial.rng.choices((2, 8, 16, 32), k=12))
+            run_on_replicas(trial, chunks, partial(_reload_each, chunks, states))
+    # States without a difference get some probes too, since native objects cannot be compared.
+    count = trial.effort(20, 100, 2000) * (8 if any(states) else 1)
+    for alike in islice(cycle(states.values()), trial.if_fast(count)):
+        if not trial.findings:
+            run_on_replicas(trial, trial.rng.choice(alike), partial(_probe, changing))
+
+
+def _reload_each(chunks: Chunks, states: _States, case: Case, replicas: Replicas) -> None:
+    # The log may begin with a chunk of settings.
+    for count, chunk in enumerate(case.chunks, len(chunks) - len(case.chunks) + 1):
+        replicas.apply(chunk)
+        replicas.compare()
+        replicas.renew()
+        if case.findings:
+            return
+        own = _objects(replicas.steady.machine)
+        differences = frozenset(
+            (path, sum(map(ne, own[path], copy[path])).bit_length())
+            for copy in (_objects(other.machine) for other in replicas.others.values())
+            for path in own
+            if own[path] != copy[path]
+        )
+        states[differences].append(chunks[: max(count, 1)])
+
+
+def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
+    """Reload a state, and apply commands; `changing` collects the kinds that change a state."""
+    rng, kinds = case.trial.rng, case.trial.kinds
+    replicas.apply(EntryBlock.of(case.log))
+    replicas.renew()
+    # Commands that only answer or are rejected can all meet the very state that was reloaded.
+    before = _objects(replicas.steady.machine)
+    for at in rng.sample(range(len(kinds)), len(kinds)):
+        if at not in changing:
+            replicas.propose(*kinds[at][:100])
+            if _objects(replicas.steady.machine) != before:
+                changing.add(at)
+                break
+    for chunk in case.trial.mixed(1, 3, 8, 24):
+        if wait_ms := chunk[0][1]:
+            replicas.wait(wait_ms)
+        replicas.propose(*(command for command, _ in chunk))
+        replicas.compare()
+
+
+def _objects(machine: object) -> dict[str, list[object]]:
+    """Return the types and values under each path of attributes, in the order of iteration."""
+    found: dict[str, list[object]] = defaultdict(list)
+    seen: set[int] = set()
+    with suppress(Exception):  # a thread of the machine may change a container meanwhile
+        queue = deque(vars(machine).items())
+        while queue and len(seen) < _MOST_OBJECTS:
+            path, value = queue.popleft()
+            if isinstance(value, str | bytes | int | float | None):
+                found[path].append(repr(value))
+                continue
+            found[path].append(type(value))
+            is_foreign = type(value).__module__.partition(".")[0] in _NO_STATE
+            if id(value) in seen or is_foreign or callable(value) or isinstance(value, ModuleType):
+                continue
+            seen.add(id(value))
+            if isinstance(value, dict | list | tuple | set | frozenset | deque):
+                found[path].append(len(value))
+                queue += [(f"{path} items", item) for item in value]
+            if isinstance(value, dict):
+                queue += [(f"{path} values", item) for item in dict.values(value)]
+            for name, one in getattr(value, "__dict__", {}).items():
+                if not isinstance(getattr(type(value), name, None), cached_property):
+                    queue.append((f"{path}.{name}", one))
+    return found
