@@ -48,7 +48,8 @@ class BackupTarget(Protocol):
 
     The methods block, for a bounded time. Several threads may call them at once, and so may a
     forked child. Each raises `TargetUnavailableError` if a retry may succeed, and another
-    `StorageError` if the target is set up wrongly. No message contains a secret.
+    `StorageError` if the target is set up wrongly. None takes an unreachable store for an empty
+    one, or returns before the store has the change. No message contains a secret.
     """
 
     @property

@@ -56,7 +56,7 @@ After a crash, for machines that survive it (`Survives`):
 Snapshots:
     SNAP-1: a snapshot holds exactly the state at its label, whatever is applied meanwhile.
     SNAP-2: installed into an empty machine and followed by the rest of the log, it gives the same
-        state and results as the whole log.
+        state and results as the whole log. One of `readable_formats` keeps what that version had.
     SNAP-3: equal states give identical bytes in the portable key-value format, and if a machine
         declares `has_reproducible_snapshots = True`. The nodes of a cluster compare these.
     SNAP-4: writing and installing take bounded memory, unless the state is in memory anyway.

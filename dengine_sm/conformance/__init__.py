@@ -5,7 +5,7 @@ _checks/        a check for each clause
 workload.py     the commands that the kit applies, and how it reads the state
 _harness/       one run of a check: the subject under test, its findings, and the verdict
 _faults/        kills, power loss, full disks, and the detector of nondeterminism
-_fuzz/          hostile commands, derived from the workload's own
+_fuzz/          hostile commands, reloads and hash seeds, with the workload's own commands
 _scale/         large states and large chunks
 _engine/        checks of a storage engine, compared with a dict
 _key_value/     the workload and the reference model for key-value machines

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
+import attrs
 import pytest
 
 from dengine_sm._base.deprecation import loaded
@@ -19,7 +20,13 @@ from dengine_sm.conformance._checks.read import ReadChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._checks.start import StartChecks
 from dengine_sm.conformance._harness.base_trial import profile_and_seed, refuse_replacing
-from dengine_sm.conformance._harness.subject import Subject, subject_of_class
+from dengine_sm.conformance._harness.subject import (
+    EARLIER_VARIABLE,
+    EarlierVersion,
+    Subject,
+    earlier_version,
+    subject_of_class,
+)
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine, Survives
@@ -57,12 +64,15 @@ class Fixtures:
         self, request: pytest.FixtureRequest, subject: Subject, conformance_server: Any
     ) -> Iterator[Trial]:
         """Return a new run for the check of this test."""
-        subject = self._adapted(request, subject)
+        places = os.environ.get(EARLIER_VARIABLE, "").splitlines()
+        earlier = [*getattr(self, "earlier_versions", ()), *map(earlier_version, places)]
+        subject = attrs.evolve(self._adapted(request, subject), earlier_versions=earlier)
         if subject.load:
             conformance_server(subject.load)  # gets ready while the first checks do without
         option = request.config.getoption
         name, options = option("--state-machine"), option("--state-machine-option")
         plugin = [name, *(f"--option={one}" for one in options)] if name else []
+        plugin += [f"--earlier={one}" for one in places]
         profile, seed = profile_and_seed(request)
         with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir=_scratch(profile)) as root:
             trial = Trial(subject, profile, Path(root), seed, conformance_server)
@@ -82,6 +92,9 @@ class StateMachineTests(  # pytest runs the tests of the last class first
         def open_state_machine(self):
             return lambda directory: MyMachine(directory)
     """
+
+    earlier_versions: ClassVar[Sequence[EarlierVersion]] = ()
+    """For each of `readable_formats`: its class, or the path of a data directory or a snapshot."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Refuse to replace a check: it would pass unseen."""

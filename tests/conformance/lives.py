@@ -10,6 +10,7 @@ import re
 import time
 import zlib
 from functools import partial
+from itertools import product
 
 import attrs
 from conformance.custom import Bank, DurableBank
@@ -195,6 +196,71 @@ class OpensNoTenthGeneration(DurableBank):
 
 
 HARMFUL = {name: one for name, one in globals().items() if getattr(one, "finding", "")}
+
+
+class Steps(SimpleStateMachine):
+    """A sound machine whose snapshot loses an order: the steps that each step waits for."""
+
+    names = "abcde"
+    workload = Workload(
+        "steps",
+        st.sampled_from([*product(["link", "unlink", "route"], names, names)]).map(
+            lambda words: " ".join(words).encode()
+        ),
+        queries=[b"links"],
+        is_bounded=True,
+    )
+
+    def __init__(self):
+        self.before = {name: [] for name in self.names}
+
+    def apply(self, command):
+        if not re.fullmatch(rb"(link|unlink|route) [a-e] [a-e]", command):
+            raise Rejected("unknown")
+        verb, first, last = command.decode().split()
+        if verb == "route":
+            return self.choose([one for one in self.before[last] if first in self.before[one]])
+        if verb == "link" and first < last and first not in self.before[last]:
+            self.before[last].append(first)
+        elif verb == "unlink" and first in self.before[last]:
+            self.before[last].remove(first)
+        return None
+
+    def choose(self, between):
+        return min(between, default="").encode()
+
+    def query(self, query):
+        return json.dumps({name: sorted(self.before[name]) for name in self.names}).encode()
+
+    def save(self, path):
+        path.write_bytes(self.query(b"links"))
+
+    def load(self, path):
+        self.before = json.loads(path.read_text())
+
+
+class RoutesInOrderOfArrival(Steps):
+    """It takes a diamond, and the one command that asks for a route through it."""
+
+    def choose(self, between):
+        return "".join(between[:1]).encode()
+
+
+class OrdersItsNames(Steps):
+    def choose(self, between):
+        return " ".join({f"{one}{number}" for one in between for number in range(20)}).encode()
+
+
+class LoadsNoJoin(Steps):
+    def load(self, path):
+        super().load(path)
+        assert not {"a", "b"} <= {*self.before["c"]}
+
+
+class LoadsTuples(Steps):
+    def load(self, path):
+        super().load(path)
+        self.before["e"] = tuple(self.before["e"]) or []
 
 
 def subject_of(name):

@@ -33,6 +33,7 @@ HOW_TO = PAGE.with_name("write-a-backup-target.md").read_text()
 PLUGIN = re.findall(r"^```python\n(.*?)^```", HOW_TO, re.S | re.M)[0]
 exec(compile(PLUGIN, "sqlar.py", "exec"), _module := {"__name__": __name__})
 SqliteTarget = _module["SqliteTarget"]
+REPEAT = pytest.mark.exhaustive
 
 
 class Files:
@@ -143,6 +144,60 @@ class IsEmptyInAnOutage(SqliteTarget):
         return []
 
 
+class GivesUpQuietly(Files):
+    """It repeats a request, so a single error does not show."""
+
+    def tried(self, call, *arguments):
+        for _ in range(3):
+            with suppress(OSError):
+                return call(*arguments)
+        return None
+
+
+class ListsNothingAfterRetries(Files):
+    def list(self, prefix):
+        for _ in range(3):
+            try:
+                os.listdir(self.name)
+            except OSError:
+                continue
+            return super().list(prefix)
+        return []
+
+
+class CreatesNothingAfterRetries(GivesUpQuietly):
+    def create(self, name, data):
+        self.tried(super().create, name, data)
+
+
+class DeletesNothingAfterRetries(GivesUpQuietly):
+    def delete(self, name):
+        self.tried(super().delete, name)
+
+
+class AsksWhetherAFileExists(Files):
+    def read(self, name):
+        if not os.path.exists(self.path(name)):
+            raise ObjectMissingError(name)
+        return super().read(name)
+
+
+class IsEmptyWithoutItsDisk(Files):
+    def list(self, prefix):
+        with suppress(FileNotFoundError):
+            return super().list(prefix)
+        return []
+
+
+class IsEmptyInANativeDriver(Files):
+    def list(self, prefix):
+        with suppress(OSError):
+            names = partial(os.listdir, self.name)()  # no profiler sees this call
+            names = (one.replace("+", "/") for one in names if one[0] != ".")
+            return sorted(one for one in names if one.startswith(prefix))
+        return []
+
+
 class AppendsWithoutATransaction(Unsynced):
     async def append(self, *arguments):
         return await self.run(self.insert, *arguments)
@@ -240,6 +295,12 @@ def findings_of(plugin, directory, *steps):
         (CutsLongNames, "take_over", "is out of reach|the state of a node"),
         (HidesAFailedWrite, "disturb create fail", "a name that is taken"),
         (IsEmptyInAnOutage, "disturb list fail", "what list returns"),
+        (ListsNothingAfterRetries, "outage", r"list\(\) hides an outage"),
+        pytest.param(CreatesNothingAfterRetries, "outage", r"create\(\) hides", marks=REPEAT),
+        pytest.param(DeletesNothingAfterRetries, "outage", r"delete\(\) hides", marks=REPEAT),
+        (AsksWhetherAFileExists, "outage", r"read\(\) hides an outage"),
+        (IsEmptyWithoutItsDisk, "outage", r"list\(\) hides an outage.*ENOENT"),
+        (IsEmptyInANativeDriver, "outage", r"list\(\) hides an outage"),
         (AppendsWithoutATransaction, "disturb append kill", "IntegrityError"),
         (AppendsInANativeDriver, "disturb append kill", "IntegrityError"),
         (DeniesAStoredRecord, "disturb append fail", "the records that were acknowledged"),
@@ -257,6 +318,11 @@ def test_a_step_finds_a_harmful_plugin(plugin, step, found, tmp_path, monkeypatc
     (finding,) = findings_of(plugin, tmp_path, step)
 
     assert re.search(found, str(finding))
+
+
+@pytest.mark.slow
+def test_a_target_that_raises_in_an_outage_passes(tmp_path):
+    assert findings_of(SqliteTarget, tmp_path, "outage") == []
 
 
 @pytest.mark.slow

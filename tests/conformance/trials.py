@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -22,7 +23,8 @@ class SharedForkServer(ForkServer):
 
     def of(self, load):
         """Return what stands for the server of one subject."""
-        return SimpleNamespace(start=lambda *call: self.start(_with_subject, load, *call))
+        start = partial(self.start, _with_subject, load)
+        return SimpleNamespace(start=start, timeout_s=self.timeout_s)
 
 
 def _with_subject(_, load, function, *args):

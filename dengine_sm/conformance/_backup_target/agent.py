@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import resource
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -76,6 +78,27 @@ class TargetAgent(Agent):
 
     async def once(self, method: str, *arguments: Any) -> Any:
         return await asyncio.to_thread(_result, self._target.target, method, *arguments)
+
+    async def in_outage(self, codes: list[int], duration_s: float, *call: Any) -> Any:
+        """Call the target while its store is out of reach; None for an error that claims no fact.
+
+        Python cannot see the I/O of a native driver, so the process also gets no new descriptor.
+        """
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        restore = partial(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        timer = asyncio.get_running_loop().call_later(duration_s, restore)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        self._tripwire.cut_off(codes[0], codes[1], duration_s)
+        try:
+            return await self.once(*call)
+        except (ObjectExistsError, ObjectMissingError) as error:
+            return self.outcome_of(error)
+        except Exception:
+            return None
+        finally:
+            self._tripwire.disarm()
+            timer.cancel()
+            restore()
 
     async def call(self, method: str, *arguments: Any) -> Any:
         """Call the target with retries; an error that states a fact is returned by its name."""

@@ -7,6 +7,7 @@ target directly, on a neighbouring backup whose twin is a dict.
 from __future__ import annotations
 
 import asyncio
+import errno
 import gzip
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -35,6 +36,12 @@ _FAULTS = {
     "delete": "kill fail pause",
 }
 """The faults that can harm each scenario."""
+_OUTAGES = (
+    (errno.EIO, errno.ECONNREFUSED, "list read create delete"),
+    (errno.EACCES, errno.ETIMEDOUT, "list read create delete"),
+    (errno.ENOENT, errno.EHOSTUNREACH, "list create"),  # for one object, ENOENT means "missing"
+)
+"""The error of each file operation and of each socket operation, and the calls that get them."""
 _EXISTS, _MISSING = "ObjectExistsError", "ObjectMissingError"
 _ALIKE = ("a_b", "a-b", "a.b", "a/b", "1", "01", "1.0")
 """Names that a pattern, a flat folder or a number would confuse."""
@@ -46,7 +53,7 @@ async def check_life(trial: BaseTrial, open_backup: Open, hide: Callable[[str], 
     counts = {name: count * trial.effort(1, 3, 15) for name, count in _STEPS.items()}
     counts |= {f"disturb {call} {one}": 1 for call in _FAULTS for one in _FAULTS[call].split()}
     # The large steps come last, because they would slow all others.
-    history = [*draw_history(trial.rng, counts), *map(Step, ["large", "restore", "age"])]
+    history = [*draw_history(trial.rng, counts), *map(Step, ["outage", "large", "restore", "age"])]
     await run_life(trial, partial(TargetLife, trial, open_backup, hide), history)
 
 
@@ -197,6 +204,35 @@ class TargetLife(Life):
         await self._expect_delete(reader, names[-2])
         for prefix in "", "log/", names[-1][:-2]:
             await self._expect_list(reader, prefix)
+
+    async def outage(self) -> None:
+        """Cut the store off for whole calls, so that a target's own retries fail too."""
+        await self._expect_create(self.witness, "kept", b"x")
+        for *codes, methods in _OUTAGES:
+            for method in methods.split():
+                await self._call_in_outage(codes, method)
+
+    async def _call_in_outage(self, codes: list[int], method: str) -> None:
+        name, host = f"outage{next(self.numbers)}", await self.victim()
+        if method != "create":
+            await self._expect_create(self.witness, name, b"x")
+        await self._expect_list(host, "")  # it has seen the backup, and is connected
+        errors = " or ".join(errno.errorcode[code] for code in codes)
+        self.note(f"{method}() runs while every I/O operation fails with {errors}")
+        arguments = {"list": [""], "create": [name, b"x"]}.get(method, [name])
+        answer = await host.ask("in_outage", codes, self.trial.effort(1, 5, 20), method, *arguments)
+        await host.kill()  # with any request that the target has kept for later
+        stored = await self.witness.ask("call", "read", name)
+        true = {
+            "list": sorted(self._objects),
+            "read": stored,
+            "create": stored != _MISSING and "done",
+            "delete": stored == _MISSING and "done",
+        }[method]
+        observed = "it returns, and has had no effect" if answer == "done" else answer
+        what = f"{method}() hides an outage"
+        require(what, answer in (None, true), "TargetUnavailableError", observed)
+        await self._expect_delete(self.witness, name)
 
     async def disturb(self, scenario: str, fault: str) -> None:
         async def run(disturbed: Disturbed) -> None:

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
-from typing import Any
-
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
+from dengine_sm.conformance._fuzz import hash_seeds
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._key_value.model import KeyValueModel
 from dengine_sm.conformance._life.twin import live_beside_a_twin
-from dengine_sm.contract import ApplyResult, LogId
-from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
 
 
@@ -27,10 +21,12 @@ class DeterminismChecks:
         """Compare a twin with a node in other processes, with another hash seed and time zone."""
         if not trial.logs_effects:
             live_beside_a_twin(trial)
+            if not (trial.findings or trial.is_only_an_engine):
+                hash_seeds.vary_the_hash_seed(trial)
             return
         # The library stores such a state, and a node would run the commands with their timers.
         with trial.case(trial.sample(trial.effort(400, 2000, 20_000))) as case:
-            process = trial.spawn(_replay, trial.directory(), case.chunks)
+            process = trial.spawn(hash_seeds.replay, trial.directory(), case.chunks)
             for chunk, (results, last, state) in zip(case.chunks, process, strict=True):
                 case.history = [
                     f"entries 1 to {last.index} are applied in another process; the last:"
@@ -86,11 +82,3 @@ def _keep_deadlines(case: Case) -> None:
         case.expect_results(chunk, replicas.apply(chunk))
         case.expect_state("the state", replicas.steady)
         replicas.renew()
-
-
-def _replay(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
-) -> Iterator[tuple[list[ApplyResult], LogId, Mapping[str, Any]]]:
-    driver = subject.open(directory)
-    for chunk in chunks:
-        yield driver.apply(chunk), driver.last_applied(), driver.state()

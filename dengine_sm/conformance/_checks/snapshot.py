@@ -13,7 +13,7 @@ from typing import Any
 
 from dengine_sm._base.processes import anonymous_memory
 from dengine_sm._loader.capabilities import is_reproducible
-from dengine_sm.conformance._checks import optional_methods, small_methods
+from dengine_sm.conformance._checks import optional_methods, small_methods, upgrades
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations
 from dengine_sm.conformance._engine.operations import run_on_engine
@@ -66,10 +66,11 @@ class SnapshotChecks:
 
     @check("SNAP-2")
     def test_snap_2_a_snapshot_and_the_rest_give_the_whole(self, trial: Trial) -> None:
-        """Install a snapshot, apply the rest of the log, and compare results and state."""
+        """Install a snapshot, also of an earlier version; apply more entries, and compare."""
         trial.explore(_install_and_go_on)
         if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
             reloads.reload_and_probe(trial)
+        upgrades.check_readable_formats(trial)
         with trial.case(trial.sample(40)) as case:
             small_methods.expect_reset(case)
         if not trial.findings and not trial.is_only_an_engine:  # a short history says more

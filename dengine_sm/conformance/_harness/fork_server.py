@@ -126,17 +126,18 @@ class ForkServer:
     Args:
         load: returns the subject in that process.
         modules: the server imports these once, or each process would import them for its function.
+        hash_seed: its `PYTHONHASHSEED`, or the next number if this process has that one.
     """
 
     timeout_s = _TIMEOUT_S
     """The time limit for one call of the plugin."""
 
-    def __init__(self, load: Callable[[], Subject], *modules: str) -> None:
+    def __init__(self, load: Callable[[], Subject], *modules: str, hash_seed: int = 1) -> None:
         self._control, theirs = socket.socketpair()
         code = f"from {__name__} import serve; serve({theirs.fileno()}, {modules})"
         environment = {
             "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
-            "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1",
+            "PYTHONHASHSEED": str(hash_seed + (os.environ.get("PYTHONHASHSEED") == str(hash_seed))),
             "TZ": "Pacific/Kiritimati",
         }
         with theirs:

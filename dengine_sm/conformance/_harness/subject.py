@@ -5,22 +5,27 @@ from __future__ import annotations
 import importlib
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import attrs
 
+from dengine_sm._base.inputs import import_object
 from dengine_sm._base.signatures import attribute
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._key_value.workload import READS
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine, Survives
-from dengine_sm.errors import QueryError
+from dengine_sm.errors import ConfigError, QueryError
 from dengine_sm.plugins import Backend, find, structure_options
 from dengine_sm.storage._model import ModelledEngine
 from dengine_sm.storage.engine import ExternalEngine
+
+EarlierVersion = Callable[[Path], StateMachine] | Path | str
+EARLIER_VARIABLE = "DENGINE_SM_KIT_EARLIER"
+"""Carries the values of `--earlier` to pytest and its workers, one on each line."""
 
 
 @attrs.frozen(eq=False)
@@ -34,6 +39,7 @@ class Subject:
     """A key-value machine has None."""
     load: Callable[[], Subject] | None = None
     """A picklable function that returns this subject in another process, if one exists."""
+    earlier_versions: Sequence[EarlierVersion] = ()
 
     @property
     def is_durable(self) -> bool:
@@ -102,6 +108,20 @@ def installed_subject(name: str, options: Mapping[str, Any]) -> Subject:
         workload() if callable(workload) else workload,
         partial(installed_subject, name, options),
     )
+
+
+def earlier_version(place: str) -> EarlierVersion:
+    """Return the directory or the class that a value of `--earlier` names."""
+    if Path(place).is_dir():
+        return Path(place)
+    expected = f"--earlier {place}: expected MODULE:CLASS, a data directory or a snapshot"
+    try:
+        found: EarlierVersion = import_object(place)
+    except ValueError as exc:
+        raise ConfigError(f"{expected}: {exc}") from exc
+    if not callable(found):
+        raise ConfigError(expected)
+    return found
 
 
 def subject_of_class(cls: Any, create: Callable[[Path], StateMachine]) -> Subject:

@@ -66,6 +66,7 @@ class Trial(BaseTrial):
         """The time to look for a shorter history, for each finding."""
         self._numbers = itertools.count(1)
         self._server = server
+        self._seeded: dict[int, ForkServer] = {}
         self._processes: list[Process] = []
         self._states: set[Path] = set()
 
@@ -142,16 +143,22 @@ class Trial(BaseTrial):
         for path in self.root.iterdir():
             shutil.rmtree(path, ignore_errors=True)
 
-    def spawn(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
+    def spawn(
+        self, function: Callable[..., Iterator[Any]], *args: Any, hash_seed: int = 1
+    ) -> Process:
         """Run `function(subject, *args)` in another process, which ends with the check.
 
         Each argument that is a path is the directory of a state. The check is skipped if another
-        process cannot load the subject.
+        process cannot load the subject. Each further `hash_seed` takes the start of an interpreter.
         """
         if self.subject.load is None:
             not_tested("another process cannot call open_state_machine", LOAD_REMEDY)
         self._states.update(one for one in args if isinstance(one, Path))
-        process = self._server(self.subject.load).start(function, *args)
+        server = self._server(self.subject.load)
+        if hash_seed != 1 and hash_seed not in self._seeded:
+            self._seeded[hash_seed] = ForkServer(self.subject.load, hash_seed=hash_seed)
+            self._seeded[hash_seed].timeout_s = server.timeout_s
+        process = self._seeded.get(hash_seed, server).start(function, *args)
         self._processes.append(process)
         return process
 
@@ -159,6 +166,8 @@ class Trial(BaseTrial):
         """Kill the processes that still run, and then discard all states."""
         for process in self._processes:
             process.kill()
+        while self._seeded:
+            self._seeded.popitem()[1].close()
         self.discard()
 
     @contextmanager

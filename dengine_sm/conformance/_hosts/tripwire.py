@@ -13,8 +13,10 @@ import socket
 import sqlite3
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -53,7 +55,9 @@ WALK = "walk.scandir"
 """A `scandir` inside `os.walk` or a glob, which hide its errors."""
 _MAY_FAIL = {*_qualified(_FALLIBLE), WALK}
 _OPERATIONS = _MAY_FAIL | _qualified(_OTHERS)
-_NAMES = {one.partition(".")[2] for one in _OPERATIONS}
+_LOOKS = {"posix.stat", "posix.lstat"}
+"""These fail only in a lasting outage: `os.path.exists` and `makedirs` hide a single error."""
+_NAMES = {one.partition(".")[2] for one in _OPERATIONS | _LOOKS}
 
 
 Action = Callable[[str, Any], object]
@@ -65,7 +69,8 @@ class Tripwire:
 
     def __init__(self) -> None:
         self._operations: list[str] = []
-        self._point, self._name_of = -1, _io_operation
+        self._point = -1
+        self._name_of: Callable[[FrameType, str, Any], str] = _io_operation
         self._action: Action | None = None
         threading.setprofile(self._observe)
 
@@ -78,6 +83,18 @@ class Tripwire:
         self._name_of = _plugin_step if is_opaque else _io_operation
         self._operations, self._point, self._action = [], point, action
         sys.setprofile(self._observe)
+
+    def cut_off(self, file_code: int, network_code: int, duration_s: float) -> None:
+        """Let every operation that can fail do so with one of these errors, until `disarm`."""
+        end_s = time.monotonic() + duration_s
+
+        def refuse(operation: str, owner: Any) -> None:
+            self._point += 1
+            if time.monotonic() < end_s:
+                fail(operation, owner, network_code if operation.startswith(NETWORK) else file_code)
+
+        self.arm(0, refuse, False)
+        self._name_of = partial(_io_operation, known=_OPERATIONS | _LOOKS)
 
     def disarm(self) -> list[str]:
         """Return the names of the operations since `arm`."""
@@ -93,6 +110,7 @@ class Tripwire:
                     action(name, function.__self__ if event == "c_call" else None)
                 except Exception:
                     sys.settrace(self._observe_again)  # Python drops a profiler that raises
+                    frame.f_trace = self._observe_again  # it may retry without a call of Python
                     raise
 
     def _observe_again(self, *_: object) -> None:
@@ -100,13 +118,15 @@ class Tripwire:
         sys.setprofile(self._observe)
 
 
-def _io_operation(frame: FrameType, event: str, function: Any) -> str:
+def _io_operation(
+    frame: FrameType, event: str, function: Any, known: set[str] = _OPERATIONS
+) -> str:
     if event != "c_call" or function.__name__ not in _NAMES:
         return ""
     owner = function.__self__
     name = f"{(function.__module__ or type(owner).__module__).lstrip('_')}.{function.__name__}"
     if (
-        name not in _OPERATIONS
+        name not in known
         or frame.f_code.co_name in _WAKEUPS
         or (caller := frame.f_globals.get("__name__", "")).startswith(_NOT_THE_PLUGIN)
         or isinstance(owner, io.BytesIO | io.StringIO)
@@ -148,9 +168,9 @@ def lacks_sync(operations: Sequence[str]) -> bool:
     )
 
 
-def fail(operation: str, owner: Any) -> None:
+def fail(operation: str, owner: Any, code: int = 0) -> None:
     """Raise the error of an outage in place of an operation."""
-    if operation not in _MAY_FAIL:
+    if operation not in _MAY_FAIL | _LOOKS:
         return
     if operation.startswith("sqlite3."):
         if isinstance(connection := getattr(owner, "connection", owner), sqlite3.Connection):
@@ -161,5 +181,5 @@ def fail(operation: str, owner: Any) -> None:
     if isinstance(owner, socket.socket):
         with suppress(OSError):
             owner.shutdown(socket.SHUT_RDWR)
-    code = errno.ECONNRESET if operation.startswith(NETWORK) else errno.EIO
+    code = code or (errno.ECONNRESET if operation.startswith(NETWORK) else errno.EIO)
     raise OSError(code, os.strerror(code))

@@ -1,0 +1,117 @@
+"""Finds the parts of a new version's answers that hold the same information as the old ones.
+
+Answers are split into parts, such as the fields of JSON or the words of a line. An old and a new
+part correspond if they map one to one over many states: a total in euros and one in cents do, but a
+total and a new count of deposits do not.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+from dengine_sm._base.codec import decode_any, encode
+
+Answers = dict[str, Any]
+"""What a machine has answered in one state, by the name of the read or command."""
+_Parts = dict[tuple[Hashable, ...], str]
+"""The parts of one answer by their paths; the whole answer has the empty path."""
+_Column = tuple[str | None, ...]
+"""One part in each state; None where the answer does not have it."""
+
+_WORD = re.compile(r"-?\w+(?:\.\d+)?")
+_MOST_KEYS = 8
+_EVIDENCE = 4
+"""With fewer repetitions than this, two parts may correspond by chance."""
+
+
+def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
+    """Yield the number of a state and the name of an answer for each piece of lost information.
+
+    Args:
+        runs: the answers of the old version, of the new one after a replay, and after an upgrade.
+    """
+    old, replayed, upgraded = (
+        [{name: {(): repr(one[name]), **_parts(one[name])} for name in one} for one in run]
+        for run in runs
+    )
+    columns, by_pattern = _columns(replayed), defaultdict(list)
+    for place, column in columns.items():
+        if place[1]:  # a whole answer may hold new information beside the old
+            by_pattern[_pattern(column)].append(place)
+    for place, column in _columns(old).items():
+        counts = sorted(Counter(one for one in column if one is not None).values())
+        is_varied = sum(counts) >= 2 * _EVIDENCE and len({*column}) > 1
+        counterparts = by_pattern[_pattern(column)]
+        if columns.get(place) == column and (is_varied or not place[1]):
+            counterparts = [place]
+        elif sum(count - 1 for count in counts[:-1]) < _EVIDENCE:  # too few values recur
+            counterparts = [one for one in counterparts if is_varied and columns[one] == column]
+        losses = [
+            [
+                (at, name)
+                for at, (due, observed) in enumerate(zip(replayed, upgraded, strict=True))
+                if not _keeps(due[name], observed[name], path)
+            ]
+            for name, path in counterparts
+        ]
+        if losses and all(losses):  # a new counter may also match; one right counterpart is enough
+            yield min(map(min, losses))
+
+
+def _keeps(due: _Parts, observed: _Parts, path: tuple[Hashable, ...]) -> bool:
+    if path not in due or due[path] == observed.get(path):
+        return True
+    # An answer that leaves out what it cannot know has the rest in other places.
+    return due.keys() != observed.keys() and due[path] in observed.values()
+
+
+def _parts(value: Any) -> _Parts:
+    """Split an answer. A row is also found under each of its values, since rows may move."""
+    parts: _Parts = {}
+    match value := _parsed(value):
+        case dict():
+            rows = {repr(key): _parts(item) for key, item in value.items()}
+            parts = {(repr(key), "key"): str(key) for key in value}
+        case list() | tuple():
+            rows = {f"[{at}]": _parts(item) for at, item in enumerate(value)}
+            # The rows of inner lists are left out, or each level would multiply the parts.
+            plain = [{at: row[at] for at in row if "with" not in at} for row in rows.values()]
+            counts = Counter(one for row in plain for one in {*row.values()})
+            for row in (one for one in plain if len(one) > 1):
+                for key in (one for one in islice(row.values(), _MOST_KEYS) if counts[one] == 1):
+                    parts |= {("with", key, *path): row[path] for path in row}
+        case _:
+            return {("value",): str(value)}
+    return parts | {(key, *path): row[path] for key, row in rows.items() for path in row}
+
+
+def _parsed(value: Any) -> Any:
+    """Return JSON or CBOR as objects, and other text as rows of words."""
+    if isinstance(value, bytes):
+        for decode in json.loads, decode_any:
+            with suppress(Exception):
+                if isinstance(decoded := decode(value), dict | list) and (
+                    decode is json.loads or len(encode(decoded)) >= len(value)  # or it is chance
+                ):
+                    return decoded
+        value = value.decode("latin-1")
+    if isinstance(value, str) and not _WORD.fullmatch(value):
+        return [_WORD.findall(row) for row in re.split("[\n,;]", value)]
+    return value
+
+
+def _columns(run: Sequence[dict[str, _Parts]]) -> dict[tuple[str, tuple[Hashable, ...]], _Column]:
+    places = dict.fromkeys((name, path) for one in run for name in one for path in one[name])
+    return {(name, path): tuple(one[name].get(path) for one in run) for name, path in places}
+
+
+def _pattern(column: _Column) -> tuple[int, ...]:
+    """Number the values as they appear; columns that map one to one have the same numbers."""
+    numbers: dict[str | None, int] = {None: 0}
+    return tuple(numbers.setdefault(one, len(numbers)) for one in column)

@@ -1,0 +1,251 @@
+"""Tests each of `readable_formats` with an earlier class, or with a snapshot of it (SNAP-2).
+
+The reference for an upgraded state is the new code's replay of the old log. The two may differ,
+because a new version may record more than an old snapshot holds. So only those parts of an answer
+are compared that the earlier version has shown too; see `counterparts.py`.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.format_names import as_declared
+from dengine_sm._loader.traits import traits_of
+from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
+from dengine_sm.conformance._harness.case import Case, Chunks
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.findings import Finding, differ, shown
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.contract import ApplyResult, Entry, StateMachine
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import StorageError
+from dengine_sm.snapshots import PublishedSnapshot, describe
+
+Create = Callable[[Path], StateMachine]
+
+_REPLAYED, _INSTALLED, _OPENED = "a replay of its log", "its snapshot", "its state on disk"
+_GIVE = "give its class or a snapshot of it in earlier_versions, or with --earlier"
+_FAR_MS = 1 << 42
+
+
+def check_readable_formats(trial: Trial) -> None:
+    """Test the earlier versions that are given, and report the other formats as not tested."""
+    own = getattr(trial.unstarted, "snapshot_format", "")
+    readable, given = [own, *getattr(trial.unstarted, "readable_formats", ())], {own}
+    for earlier in trial.subject.earlier_versions:
+        with trial.case() as case:
+            case.history.append(f"the earlier version {earlier}")
+            if callable(earlier):
+                format = getattr(earlier(trial.directory()), "snapshot_format", "")
+            else:
+                format = as_declared((snapshot := _newest_in(Path(earlier))).metadata.format)
+            given.add(format)
+            if format not in readable:
+                case.expect("readable_formats", f"that it lists {format!r}", readable[1:])
+            elif callable(earlier):
+                _upgrade_from(trial, earlier, format)
+            else:
+                _install_stored(case, snapshot, format)
+    # The library has its own tests for the formats of the key-value store and of a `Machine`.
+    if readable[1:] and traits_of(trial.unstarted).is_versioned_by_node:
+        for format in (one for one in readable if one not in given):
+            trial.partly_tested(f"the upgrade from {format!r}", _GIVE)
+
+
+def _newest_in(directory: Path) -> PublishedSnapshot:
+    if not (found := [*directory.glob("SNAPSHOT"), *directory.glob("snapshots/*[0-9]/SNAPSHOT")]):
+        raise ValueError(f"{directory}: expected a data directory with a snapshot, or a snapshot")
+    (snapshot := describe(max(found).parent)).verify()
+    return snapshot
+
+
+def _install_stored(case: Case, snapshot: PublishedSnapshot, format: str) -> None:
+    """Without the earlier class, only an exception, an empty state or a second reload can tell."""
+    trial, copy = case.trial, case.trial.directory()
+    for path in snapshot.files():  # a faulty machine must not change the author's files
+        shutil.copyfile(path, copy / path.name)
+    empty, upgraded = case.open(name="an empty machine"), case.open()
+    upgraded.install(snapshot.metadata, copy)
+    case.expect("last_applied()", snapshot.metadata.last_included, upgraded.last_applied())
+    checksums = {case.snapshot(one)[0].checksum for one in (empty, upgraded)}
+    if empty.state() == upgraded.state() and len(checksums) == 1:
+        case.add(f"the state after an upgrade from {format!r}", "the snapshot's", "it is empty")
+    last = snapshot.metadata.last_included
+    # A snapshot does not name its time, so the later commands come after any that it can have.
+    _go_on(case, upgraded, Entry(last.index, last.term, _FAR_MS, _FAR_MS, b""))
+    what = f"whether a snapshot of {format!r} is converted without a loss"
+    trial.partly_tested(what, "give the earlier class too")
+
+
+def _go_on(case: Case, upgraded: Driver, last: Entry) -> None:
+    """Apply any commands to an upgraded state, and to what a node's next start makes of it."""
+    reloaded = case.open(name="after the next snapshot")
+    reloaded.install(*case.snapshot(upgraded))
+    later = _later(case.trial)
+    both = (_answers(case.trial, one, last, later) for one in (upgraded, reloaded))
+    case.expect_same("an upgraded state after a reload", *both)
+
+
+def _later(trial: Trial) -> list[bytes]:
+    return [command for chunk in trial.mixed(2, trial.rng.choice((6, 30))) for command, _ in chunk]
+
+
+def _answers(trial: Trial, driver: Driver, last: Entry, later: Sequence[bytes]) -> Answers:
+    """Read the state, and apply commands to see what no read shows, such as the next id."""
+    answers = driver.state()
+    times = [(last.time_ms, last.elapsed_ms)] * len(later)
+    chunk = EntryBlock(last.index + 1, last.term, times, [*later])
+    chunk.format = getattr(driver.machine, "snapshot_format", "")
+    results = [*zip(later, driver.apply(chunk), strict=True)]
+    for kind in trial.kinds:
+        answers[f"the results of later commands like {trial.describe(kind[0])}"] = [
+            one.value if one.succeeded else "rejected" for data, one in results if data in kind
+        ]
+    return answers | {f"{name} after later commands": one for name, one in driver.state().items()}
+
+
+@attrs.frozen
+class _Sample:
+    """The answers after one history of the earlier version."""
+
+    history: Sequence[str]
+    later: Sequence[bytes]
+    old: Answers
+    new: dict[str, Answers]
+    """Those of the new code, by how it got the state."""
+
+
+def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
+    accepted: set[bytes] = set()
+    histories = []
+    for _ in range(trial.if_fast(trial.effort(100, 400, 4000))):
+        chunks = trial.mixed(*trial.rng.choices((1, 4, 16), k=trial.rng.choice((1, 2, 4, 8))))
+        histories.append(chunks := _accepted_part(trial, earlier, format, chunks))
+        accepted.update(command for chunk in chunks for command, _ in chunk)
+    if not accepted:
+        remedy = "add commands to the workload that this version accepts"
+        trial.partly_tested(f"the upgrade from {format!r}", remedy)
+        return
+    samples: list[_Sample] = []
+    # The shortest first, so that the first finding is a short one.
+    for chunks in sorted(filter(None, histories), key=lambda one: sum(map(len, one))):
+        # A command that only the new version accepts would make the states incomparable.
+        later = [*(command for command in _later(trial) if command in accepted), b""]
+        with trial.case(chunks) as case:
+            samples += _sample(case, earlier, format, later)
+        trial.discard()
+        if case.findings:
+            return
+    for route in dict.fromkeys(route for one in samples for route in one.new if route != _REPLAYED):
+        _judge(trial, [one for one in samples if route in one.new], route, format)
+
+
+def _accepted_part(trial: Trial, earlier: Create, format: str, chunks: Chunks) -> Chunks:
+    """Leave out what the earlier version rejects, since the new one may have more commands."""
+    if _has_same_commands(trial, format):
+        return chunks
+    entries = [entry for chunk in chunks for entry in chunk]
+    with Case(trial, [entries]) as case, closing(_open(case, earlier)) as old:
+        results = old.apply(_logged(case, format))
+        return [[entry] for entry, one in zip(entries, results, strict=True) if one.succeeded]
+    return []  # the earlier version has raised, which is no fault of this one
+
+
+def _has_same_commands(trial: Trial, format: str) -> bool:
+    return format in getattr(trial.unstarted, "same_commands_as", ())
+
+
+def _open(case: Case, earlier: Create, directory: Path | None = None) -> Driver:
+    old = case.trial.subject.drive(earlier(case.trial.state_directory(directory)))
+    old.start()
+    return old
+
+
+def _logged(case: Case, format: str) -> EntryBlock:
+    chunk = EntryBlock.of(case.log)
+    chunk.format = format
+    return chunk
+
+
+def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) -> list[_Sample]:
+    """Run a history on the earlier version, and bring its state to the new one in each way."""
+    trial, log, last = case.trial, _logged(case, format), case.log[-1]
+    home, directory = trial.directory(), trial.directory() / "snapshot"
+    try:
+        with closing(_open(case, earlier, home)) as old:
+            results, metadata = old.apply(log), old.snapshot(directory)
+        with closing(_open(case, earlier)) as old:
+            old.install(metadata, directory)  # what its own snapshot loses is beyond any upgrade
+            old.reads = {name: partial(_if_known, read) for name, read in old.reads.items()}
+            due = _answers(trial, old, last, later)
+    except Exception:  # no fault of the new version
+        return []
+    history = [f"{format!r} applies {case.describe(entry.data)}" for entry in log]
+    case.history = [*history]
+    again = (replayed := case.open(name=_REPLAYED)).apply(log)
+    if _has_same_commands(trial, format):
+        what = f"result of an entry, although same_commands_as lists {format!r}"
+        case.expect_same_results(what, log, *map(_without_reasons, (results, again)))
+    new = {_REPLAYED: _answers(trial, replayed, last, later)}
+    case.history = [*history]
+    (installed := case.open()).install(metadata, directory)
+    case.expect("last_applied() after an upgrade", log.last_id, installed.last_applied())
+    new[_INSTALLED] = _answers(trial, installed, last, later)
+    if len(log) % 2:
+        case.history = [*history]
+        (installed := case.open()).install(metadata, directory)
+        _go_on(case, installed, last)
+    if trial.subject.is_durable:
+        with suppress(StorageError):  # the node rebuilds a state that does not open
+            if (opened := case.open(home, name=_OPENED)).last_applied() == log.last_id:
+                new[_OPENED] = _answers(trial, opened, last, later)
+    if any(
+        one.succeeded and not other.succeeded for one, other in zip(results, again, strict=True)
+    ):
+        kept = {name: due[name] for name in old.reads if due[name] == new[_INSTALLED].get(name)}
+        case.history = [*history, "the new code replays these, and rejects one; test Entry.format"]
+        case.expect_same(f"the state after a replay of {format!r}", kept, new[_REPLAYED])
+    return [_Sample(history, later[:-1], due, new)]
+
+
+def _if_known(read: Callable[[Any], Any], machine: Any) -> Any:
+    with suppress(Exception):  # the workload may have reads that only the new version knows
+        return read(machine)
+    return None
+
+
+def _without_reasons(results: Sequence[ApplyResult]) -> list[ApplyResult]:
+    return [one if one.succeeded else attrs.evolve(one, value=None) for one in results]
+
+
+def _judge(trial: Trial, samples: Sequence[_Sample], route: str, format: str) -> None:
+    """Expect a way to upgrade to keep all that both the old version and the replay show."""
+    runs = [(one.old, one.new[_REPLAYED], one.new[route]) for one in samples]
+    old, replayed, upgraded = ([*answers] for answers in zip(*runs, strict=True))
+    differing = [
+        (at, name)
+        for at, answers in enumerate(replayed)
+        for name in answers
+        if differ(answers[name], upgraded[at][name])
+    ]
+    if not differing:
+        return
+    is_all_lost = all(one == upgraded[0] for one in upgraded) and any(one != old[0] for one in old)
+    if lost := differing if is_all_lost else sorted(lost_answers(old, replayed, upgraded)):
+        at, name = lost[0]
+        expected, observed, before = (shown(one[at].get(name)) for one in (replayed, upgraded, old))
+        history = [*samples[at].history, f"the new code takes over {route}"]
+        history += map(trial.describe, samples[at].later if "later commands" in name else ())
+        what = f"the state after an upgrade from {format!r}, by {route}"
+        expected = f"{name}: {expected}\nas after {_REPLAYED}; {format!r} answers {before}"
+        trial.keep([Finding(what, expected, f"{name}: {observed}", history)])
+    else:
+        what = f"a part of {differing[0][1]} that is new since {format!r}"
+        trial.partly_tested(what, "assert its value after an upgrade in a test of your own")

@@ -1,0 +1,58 @@
+"""Finds answers that depend on the order of a set of strings (DET-1).
+
+Two processes order a small set alike by chance, so several hash seeds get many short histories.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._fuzz.divergence import shortened
+from dengine_sm.conformance._fuzz.example_commands import at_once
+from dengine_sm.conformance._harness.case import Case, Chunks
+from dengine_sm.conformance._harness.findings import Finding
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.contract import ApplyResult, LogId
+from dengine_sm.entries import EntryBlock
+
+
+def vary_the_hash_seed(trial: Trial) -> None:
+    """Apply histories here and under other hash seeds; keep the first difference, in short form."""
+    for hash_seed in range(1, 2 * trial.effort(2, 4, 12), 2):
+        for _ in range(trial.if_fast(trial.effort(5, 20, 100))):
+            # After each chunk, all commands of one kind meet the state that it has left.
+            sweeps = at_once(*(kind[:100] for kind in trial.rng.choices(trial.kinds, k=16)))
+            chunks = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]
+            if found := _compare(trial, hash_seed, chunks):
+                fails = partial(_compare, trial, hash_seed)
+                singles = [[entry] for chunk in shortened(chunks, fails) for entry in chunk]
+                trial.keep(fails(shortened(singles, fails)) or found)
+                return
+
+
+def _compare(trial: Trial, hash_seed: int, chunks: Chunks) -> list[Finding]:
+    with Case(trial, trial.with_settings(chunks)) as case:
+        driver = case.open()
+        process = trial.spawn(replay, trial.directory(), case.chunks, hash_seed=hash_seed)
+        where = "in a process with another hash seed"
+        for chunk, (results, _, state) in zip(case.chunks, process, strict=True):
+            case.expect_same_results(
+                f"result of an entry {where}", chunk, driver.apply(chunk), results
+            )
+            case.expect_same(f"the state {where}", driver.state(), state)
+    trial.discard()
+    return case.findings[:1]
+
+
+def replay(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
+) -> Iterator[tuple[list[ApplyResult], LogId, Mapping[str, Any]]]:
+    """Yield the results, `last_applied()` and the state after each chunk."""
+    driver = subject.open(directory)
+    for chunk in chunks:
+        yield driver.apply(chunk), driver.last_applied(), driver.state()
