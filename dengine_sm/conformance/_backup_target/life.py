@@ -219,7 +219,7 @@ class TargetLife(Life):
         await self._expect_list(host, "")  # it has seen the backup, and is connected
         errors = " or ".join(errno.errorcode[code] for code in codes)
         self.note(f"{method}() runs while every I/O operation fails with {errors}")
-        arguments = {"list": [""], "create": [name, b"x"]}.get(method, [name])
+        arguments: Any = {"list": [""], "create": [name, b"x"]}.get(method, [name])
         answer = await host.ask("in_outage", codes, self.trial.effort(1, 5, 20), method, *arguments)
         await host.kill()  # with any request that the target has kept for later
         stored = await self.witness.ask("call", "read", name)

@@ -18,6 +18,7 @@ from dengine_sm.entries import EntryBlock
 T = TypeVar("T")
 
 _MOST_REPLAYS = 200
+_RENEWAL: Sequence[Entry | None] = [None]
 
 
 def run_on_replicas(
@@ -30,7 +31,7 @@ def run_on_replicas(
         steps = replicas.steps
         run(case, replicas)
     if case.findings:  # later ones follow from the first, and have the same history
-        singles = [entry for step in steps for entry in step or [None]]
+        singles = [entry for step in steps for entry in step or _RENEWAL]
         trial.keep([_explained(case, singles, reads) or case.findings[0]])
     trial.discard()
 

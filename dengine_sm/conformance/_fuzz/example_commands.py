@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -66,14 +66,15 @@ def find_examples(trial: Trial) -> list[Example]:
     return [example for _, example in sorted(ranked, key=lambda pair: pair[0])]
 
 
-def by_kind(commands: Iterable[bytes]) -> list[list[bytes]]:
+def by_kind(commands: Sequence[bytes]) -> list[list[bytes]]:
     """Group the distinct commands by their most frequent label, which is usually the verb."""
-    labels = {command: _labels(command, fields_of(command)) for command in commands}
-    counts = Counter(label for command in labels for label in labels[command])
+    labels = {command: _labels(command, fields_of(command)) for command in dict.fromkeys(commands)}
+    counts = Counter(label for command in commands for label in labels[command])
     kinds: dict[Any, list[bytes]] = {}
     for command in labels:
         kind = max(labels[command], key=counts.__getitem__, default=None)
-        kinds.setdefault(kind, []).append(command)
+        # Rare ones share a group, or random bytes would be most of the kinds.
+        kinds.setdefault(kind if counts[kind] > len(commands) / 50 else None, []).append(command)
     return [*kinds.values()]
 
 

@@ -30,8 +30,8 @@ def vary_the_hash_seed(trial: Trial) -> None:
             chunks = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]
             if found := _compare(trial, hash_seed, chunks):
                 fails = partial(_compare, trial, hash_seed)
-                singles = [[entry] for chunk in shortened(chunks, fails) for entry in chunk]
-                trial.keep(fails(shortened(singles, fails)) or found)
+                singles: Chunks = [[entry] for chunk in shortened(chunks, fails) for entry in chunk]
+                trial.keep(fails(shortened([*singles], fails)) or found)
                 return
 
 

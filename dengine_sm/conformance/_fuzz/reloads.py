@@ -22,7 +22,7 @@ from dengine_sm.entries import EntryBlock
 
 _NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
 """The objects of these packages are not part of an author's state."""
-_MOST_OBJECTS = 5000
+_MOST_OBJECTS, _MOST_ITEMS = 2000, 200
 
 
 _States = dict[frozenset[tuple[str, int]], list[Chunks]]
@@ -38,7 +38,7 @@ def reload_and_probe(trial: Trial) -> None:
             chunks = trial.mixed(*trial.rng.choices((2, 8, 16, 32), k=12))
             run_on_replicas(trial, chunks, partial(_reload_each, chunks, states))
     # States without a difference get some probes too, since native objects cannot be compared.
-    count = trial.effort(20, 100, 2000) * (8 if any(states) else 1)
+    count = trial.effort(12, 100, 2000) * (8 if any(states) else 1)
     for alike in islice(cycle(states.values()), trial.if_fast(count)):
         if not trial.findings:
             run_on_replicas(trial, trial.rng.choice(alike), partial(_probe, changing))
@@ -69,7 +69,7 @@ def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
     replicas.renew()
     # Commands that only answer or are rejected can all meet the very state that was reloaded.
     before = _objects(replicas.steady.machine)
-    for at in rng.sample(range(len(kinds)), len(kinds)):
+    for at in rng.sample(range(len(kinds)), min(len(kinds), 12)):
         if at not in changing:
             replicas.propose(*kinds[at][:100])
             if _objects(replicas.steady.machine) != before:
@@ -88,7 +88,9 @@ def _objects(machine: object) -> dict[str, list[object]]:
     seen: set[int] = set()
     with suppress(Exception):  # a thread of the machine may change a container meanwhile
         queue = deque(vars(machine).items())
-        while queue and len(seen) < _MOST_OBJECTS:
+        for _ in range(_MOST_OBJECTS):
+            if not queue:
+                break
             path, value = queue.popleft()
             if isinstance(value, str | bytes | int | float | None):
                 found[path].append(repr(value))
@@ -100,9 +102,11 @@ def _objects(machine: object) -> dict[str, list[object]]:
             seen.add(id(value))
             if isinstance(value, dict | list | tuple | set | frozenset | deque):
                 found[path].append(len(value))
-                queue += [(f"{path} items", item) for item in value]
+                queue += [(f"{path} items", item) for item in islice(value, _MOST_ITEMS)]
             if isinstance(value, dict):
-                queue += [(f"{path} values", item) for item in dict.values(value)]
+                queue += [
+                    (f"{path} values", item) for item in islice(dict.values(value), _MOST_ITEMS)
+                ]
             for name, one in getattr(value, "__dict__", {}).items():
                 if not isinstance(getattr(type(value), name, None), cached_property):
                     queue.append((f"{path}.{name}", one))

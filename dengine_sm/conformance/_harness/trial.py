@@ -136,6 +136,8 @@ class Trial(BaseTrial):
 
     def discard(self) -> None:
         """Destroy every state, also what it has on a database server, and remove all files."""
+        if self._states and self.unstarted is not None and not destroy_method(self.unstarted):
+            self._states.clear()  # constructing a machine for each would slow the long searches
         while self._states:
             with suppress(Exception):  # the machine may be broken, or its files damaged
                 if destroy := destroy_method(self.subject.create(self._states.pop())):
