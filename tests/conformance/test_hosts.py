@@ -182,6 +182,16 @@ class AsksWhetherAFileExists(Files):
         return super().read(name)
 
 
+class TakesARefusalForMissing(Files):
+    def read(self, name):
+        with suppress(ConnectionRefusedError), socket.socket() as server:
+            server.bind(("127.0.0.1", 0))
+            server.listen()
+            socket.create_connection(server.getsockname()).close()
+            return super().read(name)
+        raise ObjectMissingError(name)
+
+
 class IsEmptyWithoutItsDisk(Files):
     def list(self, prefix):
         with suppress(FileNotFoundError):
@@ -275,7 +285,8 @@ def findings_of(plugin, directory, *steps):
         trial = StoreTrial(StoreSubject(lambda name: plugin(directory / name)), profile, directory)
         new = partial(StoreLife, trial, True)
     else:
-        trial = BaseTrial("standard" if plugin in (NeverSyncs, Walks) else "quick", directory)
+        is_tolerated = plugin in (NeverSyncs, Walks, IsEmptyWithoutItsDisk)
+        trial = BaseTrial("standard" if is_tolerated else "quick", directory)
         new = partial(TargetLife, trial, lambda name: plugin(f"x://{directory}/{name}"), str)
     asyncio.run(run_life(trial, new, [*map(Step, steps)]))
     return [*trial.findings.values()]
@@ -299,6 +310,7 @@ def findings_of(plugin, directory, *steps):
         pytest.param(CreatesNothingAfterRetries, "outage", r"create\(\) hides", marks=REPEAT),
         pytest.param(DeletesNothingAfterRetries, "outage", r"delete\(\) hides", marks=REPEAT),
         (AsksWhetherAFileExists, "outage", r"read\(\) hides an outage"),
+        (TakesARefusalForMissing, "outage", r"read\(\) hides an outage"),
         (IsEmptyWithoutItsDisk, "outage", r"list\(\) hides an outage.*ENOENT"),
         (IsEmptyInANativeDriver, "outage", r"list\(\) hides an outage"),
         (AppendsWithoutATransaction, "disturb append kill", "IntegrityError"),

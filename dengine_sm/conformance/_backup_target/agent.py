@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import resource
 from collections.abc import Awaitable, Callable
 from contextlib import closing
@@ -80,14 +81,12 @@ class TargetAgent(Agent):
         return await asyncio.to_thread(_result, self._target.target, method, *arguments)
 
     async def in_outage(self, codes: list[int], duration_s: float, *call: Any) -> Any:
-        """Call the target while its store is out of reach; None for an error that claims no fact.
-
-        Python cannot see the I/O of a native driver, so the process also gets no new descriptor.
-        """
+        """Call the target while its store is out of reach; None for an error that claims no fact."""
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         restore = partial(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         timer = asyncio.get_running_loop().call_later(duration_s, restore)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        if errno.EMFILE in codes:  # this also reaches a native driver, whose I/O Python cannot see
+            resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
         self._tripwire.cut_off(codes[0], codes[1], duration_s)
         try:
             return await self.once(*call)

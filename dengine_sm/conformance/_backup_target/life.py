@@ -39,6 +39,7 @@ _FAULTS = {
 _OUTAGES = (
     (errno.EIO, errno.ECONNREFUSED, "list read create delete"),
     (errno.EACCES, errno.ETIMEDOUT, "list read create delete"),
+    (errno.EMFILE, errno.ECONNRESET, "list read create delete"),
     (errno.ENOENT, errno.EHOSTUNREACH, "list create"),  # for one object, ENOENT means "missing"
 )
 """The error of each file operation and of each socket operation, and the calls that get them."""
@@ -231,7 +232,12 @@ class TargetLife(Life):
         }[method]
         observed = "it returns, and has had no effect" if answer == "done" else answer
         what = f"{method}() hides an outage"
-        require(what, answer in (None, true), "TargetUnavailableError", observed)
+        if answer == [] and errno.ENOENT in codes and self.trial.profile == "quick":
+            # Test classes of such plugins passed in 0.4.0.
+            what = "outages: list() is empty if the directory vanishes, as on an unmounted disk"
+            self.trial.partly_tested(what, "use the profile standard")
+        else:
+            require(what, answer in (None, true), "TargetUnavailableError", observed)
         await self._expect_delete(self.witness, name)
 
     async def disturb(self, scenario: str, fault: str) -> None:
