@@ -134,6 +134,15 @@ def test_a_format_without_an_earlier_version_is_not_tested(tmp_path):
     assert upgrade(versions.Limited, tmp_path) == ([], ["the upgrade from 'accounts/1'"])
 
 
+@pytest.mark.slow
+def test_an_earlier_class_that_always_raises_tests_nothing(tmp_path):
+    class Broken(versions.First):
+        def apply(self, command):
+            raise KeyError
+
+    assert upgrade(versions.Limited, tmp_path, Broken) == ([], ["the upgrade from 'accounts/1'"])
+
+
 @pytest.mark.parametrize("pattern", ["data", "data/snapshots/*"])
 def test_a_stored_snapshot_must_not_load_as_the_empty_state(pattern, tmp_path):
     with connect(versions.First, tmp_path / "data") as first:

@@ -12,6 +12,7 @@ import gzip
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from dengine_sm._backup import layout
 from dengine_sm.conformance._backup_target.agent import TargetAgent

@@ -129,10 +129,6 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
         chunks = trial.mixed(*trial.rng.choices((1, 4, 16), k=trial.rng.choice((1, 2, 4, 8))))
         histories.append(chunks := _accepted_part(trial, earlier, format, chunks))
         accepted.update(command for chunk in chunks for command, _ in chunk)
-    if not accepted:
-        remedy = "add commands to the workload that this version accepts"
-        trial.partly_tested(f"the upgrade from {format!r}", remedy)
-        return
     samples: list[_Sample] = []
     # The shortest first, so that the first finding is a short one.
     for chunks in sorted(filter(None, histories), key=lambda one: sum(map(len, one))):
@@ -143,6 +139,9 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
         trial.discard()
         if case.findings:
             return
+    if not samples:
+        remedy = "give commands that this version accepts, and a class that can save and load them"
+        trial.partly_tested(f"the upgrade from {format!r}", remedy)
     for route in dict.fromkeys(route for one in samples for route in one.new if route != _REPLAYED):
         _judge(trial, [one for one in samples if route in one.new], route, format)
 
