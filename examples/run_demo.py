@@ -118,7 +118,7 @@ def find_backend(name: str | None) -> str:
     if name is None:
         name = next(one for one in ("rocksdb", "sqlite", "file") if one in installed)
         if name != "rocksdb":
-            console.print(f"   rocksdb is not installed (see docs/howto/install.md); using {name}")
+            console.print(f"   rocksdb is not installed (see docs/index.md); using {name}")
     if name not in installed:
         sys.exit(f"no backend named {name!r}; installed: {', '.join(installed)}")
     console.print(f"   {installed[name]} is installed, and has the entry point {name!r}")
@@ -187,7 +187,7 @@ def main() -> int:
         demonstrate(config)
     duration_s = time.monotonic() - began_s
     console.print(f"\n{sum(checks)} of {len(checks)} checks passed, in {duration_s:.0f} s")
-    console.print("Next: [bold].venv/bin/dengine-sm --help[/], and docs/tutorial.md")
+    console.print("Next: [bold].venv/bin/dengine-sm --help[/], and docs/applications/tutorial.md")
     return 0 if all(checks) else 1
 
 

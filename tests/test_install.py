@@ -32,9 +32,7 @@ CORE, *PLUGINS = (
 )
 EXTRAS = CORE["optional-dependencies"]
 WAYS = dict(
-    re.findall(
-        r"## From (.*?)\n.*?```sh\n(.*?)```", (ROOT / "docs/howto/install.md").read_text(), re.S
-    )
+    re.findall(r"## From (.*?)\n.*?```sh\n(.*?)```", (ROOT / "docs/index.md").read_text(), re.S)
 )
 SHORT_KIT = "PYTEST_ADDOPTS='-k start_1'"
 """The tests of each plugin run the whole kit."""
