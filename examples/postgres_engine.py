@@ -1,6 +1,14 @@
 """A storage engine on a PostgreSQL server, with one table for each state.
 
-Needs `pip install "psycopg[binary]"`. See docs/howto/engine-on-a-server.md.
+It needs `pip install "psycopg[binary]"`, and a role with the `CREATE` privilege on its schema.
+docs/plugins/write-an-engine.md shows how to register and test it. A node selects it with:
+
+    [state_machine]
+    backend = "postgres"
+    options = { dsn = "host=127.0.0.1 dbname=dengine user=dengine" }
+
+PostgreSQL limits the size of index entries. To move existing data here, first set the option
+`max_key_bytes = 1989` on the present backend.
 """
 
 from __future__ import annotations

@@ -101,7 +101,9 @@ class LogBackend:
     )
     """Returns `[log.options]` for a URL, or raises `ValueError`; it touches no network.
 
-    By default, the URL becomes the option `url`.
+    By default, the URL becomes the option `url`. The function gets the whole URL, and refuses every
+    part that it does not understand. Its messages must not quote the URL, which may hold a
+    password. `dengine-sm check --log` tries it on a few wrong URLs.
     """
 
 

@@ -14,6 +14,9 @@ loses a key, so that scans never step over deleted keys. Format 2, in rows that 
 Each ends with a checksum that differs from that of other rows, so a release without a catalog takes
 the state for damaged, and rebuilds it. Format 1 is marked by the row 00 00 01. A release that
 misses its own mark checks all rows, deletes any other catalog in one write, and builds its own.
+
+The journal takes about 4 MiB of memory at most, and up to 64 MiB of pages are cached. Random
+inserts slow down when the keys outgrow that cache, at about three million keys of 16 bytes.
 """
 
 from __future__ import annotations

@@ -35,6 +35,31 @@ def state_id(directory: Path) -> str:
     in a constructor. A copy of the directory has the same identity, so a node neither opens nor
     destroys a copied state.
 
+    The node calls `destroy_state`:
+
+    - for the temporary states of the loader's check at each start, even if the check fails;
+    - for the old state after a rebuild or a snapshot's installation, once the new one has
+      caught up;
+    - at the next start, for a state that a killed rebuild or upgrade has left unfinished;
+    - in `reset()`, after which the state gets a new identity.
+
+    If that call raises, the node logs a warning, keeps the directory, and retries at its next
+    start. You have to delete the storage yourself:
+
+    - after a switch to another backend; the node logs a warning with the old identity;
+    - after you change the connection options, or delete a data directory or its `STATE_ID`;
+    - after a data directory has moved to another file system, or its device number has changed,
+      because the node takes it for a copy, and rebuilds the state under a new identity;
+    - after `dengine-sm recover`, which keeps the previous state in `before-recovery-*`;
+    - after a process was killed during the loader's check.
+
+    This lists the identities that a data directory uses. Keep those of all nodes on the server.
+
+        [state_id(file.parent) for file in Path("data").rglob("STATE_ID")]
+
+    A node recognizes a copy by the directory's device and inode numbers. A disk image or a cloned
+    virtual machine can keep both, so delete the clone's `state-*` directories before it starts.
+
     Raises:
         StorageError: the disk refused.
     """

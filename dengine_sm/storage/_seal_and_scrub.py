@@ -5,6 +5,16 @@ the files are as the engine left them, and comparing takes a fraction of reading
 
 A node that has accepted the files keeps the empty file `SEAL.open` locked. A kill leaves it behind,
 and then only the engine can tell whether its files are as it left them.
+
+A start compares the seal only for a state of 16 MiB or more; after a kill, `sqlite` compares the
+database's inode and times at its last checkpoint. The scrub then counts all rows and looks up every
+key in the background, and on `sqlite` it also checks every page. No snapshot is published until the
+scrub has passed, and each snapshot counts all rows.
+
+Any other start checks all of that first. That includes `sqlite` if it was killed during a
+checkpoint, an engine without `is_as_written` and `check_pages`, and `lmdb` after a kill: LMDB can
+crash on a damaged page, and its verifier cannot run beside writes. Long checks log their progress
+every 5 s.
 """
 
 from __future__ import annotations

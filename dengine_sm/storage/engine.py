@@ -46,19 +46,27 @@ class View(Reader, Protocol):
 class Engine(Reader, Protocol):
     """An ordered map of bytes to bytes, in a directory of its own. Keys are never empty.
 
-    Any thread may call `get` and `view`, but only between `open` and `close`.
+    Any thread may call `get` and `view`, but only between `open` and `close`. The node waits for
+    readers before it closes the engine. It writes a chunk of the log and the id of its last entry
+    in one `write`, so a replay always resumes at the right entry.
 
-    An error of an engine is taken for damage, also if it derives only from `BaseException`, and the
-    node rebuilds the state. For a full disk and the like, raise `StorageError` or an `OSError`.
+    For a full disk or a lost connection, raise `StorageError` or an `OSError`. The node treats any
+    other error as corruption, and rebuilds the state. That includes errors that derive only from
+    `BaseException`, such as a panic in a PyO3 binding. An engine must not skip a damaged block,
+    because a row's checksum cannot reveal that the row is missing.
 
     An engine on a server names its storage by `state_id(directory)`, and adds `destroy_state()`;
-    see `dengine_sm.contract.SupportsDestroy`. No call may show or change another directory's rows.
+    see `dengine_sm.contract.SupportsDestroy`. No call may show or change another directory's rows:
+    the loader refuses an engine that has rows in a new directory. The loader's check allows 20 s
+    for each call, and for each row of a scan.
     """
 
     max_key_bytes: int | None = None
     """Longest key that the engine can store; None if there is no limit."""
     has_checksums: bool = False
-    """Whether the engine notices flipped bits by itself.
+    """Whether the engine notices flipped bits by itself, on every read.
+
+    LevelDB, for example, does so only with `verify_checksums=True` on each `get` and iterator.
 
     Otherwise each row gets a checksum, all keys are listed in rows that begin with two zero bytes,
     which proves a key absent, and a start reads all rows.
@@ -86,7 +94,7 @@ class Engine(Reader, Protocol):
     def close(self) -> None:
         """Release everything; nothing reads, and views are closed.
 
-        An engine that survives a power failure also does what `flush` does.
+        An engine that survives a power failure also does what `flush` does. `open` may follow.
         """
         ...
 
@@ -116,6 +124,8 @@ class Engine(Reader, Protocol):
 
         Only for engines that survive a power failure. The node syncs the files of the others
         after `close`. A storage that syncs only with a write may delete the empty key for that.
+        Directory entries count too: LevelDB, for example, needs a sync of its directory after it
+        opens.
         """
 
 

@@ -1,4 +1,4 @@
-"""The engine of the backend tutorial works in the project that `dengine-sm new` writes."""
+"""The engine of the guide works in the project that `dengine-sm new` writes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.shell import Shell
 
-PAGE = (Path(__file__).parents[2] / "docs/tutorial-backend.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/plugins/write-an-engine.md").read_text()
 
 
 def blocks(language: str) -> list[str]:
