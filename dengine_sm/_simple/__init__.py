@@ -55,17 +55,23 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     `scan_prefix`, if a subclass has them.
 
     The state may be in memory, or in files in `self.directory`. That directory is empty at each
-    start: the node loads the newest snapshot, and replays the log after it. Keep no state
-    elsewhere: the node tests snapshots by loading them into a second instance.
+    start: the node loads the newest snapshot, and replays the log after it. So the files need no
+    syncs and no crash recovery. They have no checksums, though: damage to them while the node runs
+    can reach an answer or the next snapshot.
+
+    Keep no state elsewhere: the node tests snapshots by loading them into a second instance. It
+    notices that two instances share their state only if the subclass has a true `len`.
 
     Attributes that are `sqlite3` connections are committed after `__init__`, `load` and each
-    command, and rolled back after `Rejected` and `query`.
+    command, and rolled back after `Rejected` and `query`. A connection whose file is outside
+    `self.directory` is refused, unless its authorizer hides the path.
 
     All other names are the subclass's own, also those of the contract, such as `flush`, and
     `vars(self)` has only its attributes. The node calls its version of a contract's method if that
     calls `super()`, or is marked with `@typing.override`.
 
-    `snapshot_format` is the machine's version, and `"ClassName/1"` by default.
+    `snapshot_format` is the machine's version, and `"ClassName/1"` by default. The machine refuses
+    to start on the commands of another version, unless `readable_formats` lists it.
     """
 
     __traits__ = CUSTOM
@@ -91,7 +97,10 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         raise NotImplementedError
 
     def load(self, path: Path) -> None:
-        """Fill the empty state from a verified copy of a saved file, which it may keep or move."""
+        """Fill the empty state from a verified copy of a saved file, which it may keep or move.
+
+        It changes `self`, and returns None. The copy takes the disk space of one more snapshot.
+        """
         raise NotImplementedError
 
     def close(self) -> None:
@@ -163,7 +172,7 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         raise QueryError(f"{type(self).__name__} has no method get: expected a query")
 
     def len(self) -> int:
-        """Return 0; a subclass may count its items, for the node's status."""
+        """Return 0; a subclass may count its items, for the node's status, which waits for it."""
         _running(self)
         return 0
 

@@ -1,4 +1,18 @@
-"""The backend `documents`: a JSON document store that implements `StateMachine` directly."""
+"""The backend `documents`: a JSON document store that implements `StateMachine` directly.
+
+All documents are in memory. `flush` and `stop` rewrite them as one checkpoint file, which also has
+the id of the last entry. After a crash the store loads it, and the node replays the later entries.
+
+A command is a JSON object, and a document's version is the index of the entry that last wrote it:
+
+    {"op": "put", "id": "ann", "document": {...}}      creates or replaces the document
+    {"op": "merge", "id": "ann", "document": {...}}    sets top-level fields, or creates it
+    {"op": "delete", "id": "ann"}                      deletes it, if it exists
+
+With `"if_version": 7`, a command is rejected unless that is the version; an absent document has
+version 0. The retry of a successful `put` or `merge` is then rejected as a conflict, so it cannot
+overwrite another client's later write. `get` takes an id.
+"""
 
 import hashlib
 import json

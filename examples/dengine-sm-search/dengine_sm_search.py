@@ -5,6 +5,11 @@ an id. A query is an FTS5 expression, and its answer is a JSON list of ids, best
 
 SQLite has no checksums, and a flipped bit in an index can drop a match without any error. So the
 database has every table twice: each write goes to both copies, and each read compares them.
+That doubles the space and the time. Damage to SQLite's write-ahead log can undo a part of a commit
+in both copies, so `start` also reads the whole database, and compares it with a digest.
+
+Ties in the ranking are broken by id, so that the order does not depend on a replica's history.
+Run all replicas with the same build of SQLite, which computes the ranking in floating point.
 """
 
 import hashlib

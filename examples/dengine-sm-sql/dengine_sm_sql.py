@@ -1,7 +1,19 @@
 """The backend `sql`: a replicated SQLite database, kept in memory.
 
-A command or a query is one SQL statement, or a JSON array of a statement and its parameters. The
-answer is a JSON array of rows, with blobs in hexadecimal. All replicas need the same SQLite build.
+After `pip install . ./examples/dengine-sm-sql`, open it with `connect("sql", "data/")`.
+
+A command or a query is one SQL statement, or a JSON array of a statement and its parameters, such
+as `["INSERT INTO t VALUES (?)", 7]`. The answer is a JSON array of rows, with blobs in hexadecimal.
+All replicas need the same builds of Python and SQLite.
+
+It rejects SQL that could differ between replicas, also inside defaults, views and triggers:
+randomness, the clock, the time zone, the connection's state, temporary and virtual tables, and
+transactions of several commands. It finds names such as `dbstat` even in a string, so pass text as
+a parameter.
+
+It interrupts a statement after 20 million steps, but limits neither memory nor time, because one
+step can be expensive. It rejects a statement that leaves the largest rowid, after which SQLite
+picks random ones. It misses one that also removes that row, or hides it with a column `_rowid_`.
 """
 
 import json

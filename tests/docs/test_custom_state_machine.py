@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import os
@@ -10,6 +11,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,8 +24,8 @@ from dengine_sm import BaseStateMachine, CorruptionError, Entry, LogId, StateMac
 ROOT = Path(__file__).parents[2]
 PLUGIN = ROOT / "examples/dengine-sm-documents"
 MODULE = PLUGIN / "dengine_sm_documents.py"
-PAGE = (ROOT / "docs/howto/twenty-methods.md").read_text()
-BLOCKS: list[str] = re.findall(r"^```python\n(.*?)^```", PAGE, re.S | re.M)
+PAGE = (ROOT / "docs/plugins/twenty-methods.md").read_text()
+_, *EXCERPTS, UNIT_TEST = re.findall(r"^```py\n(.*?)^```", PAGE, re.S | re.M)
 METHODS = {
     name: method
     for name, method in vars(StateMachine).items()
@@ -43,10 +45,6 @@ def python(*arguments: str | Path, cwd: Path, site: Path | None = None) -> str:
     )
     assert finished.returncode == 0, finished.stdout + finished.stderr
     return finished.stdout
-
-
-def lines_of(code: str) -> list[str]:
-    return [line for line in code.splitlines() if line]
 
 
 @pytest.fixture(scope="module")
@@ -76,34 +74,33 @@ async def apply(store: Any, *commands: bytes | dict[str, Any]) -> list[bytes | N
     return [one.value for one in results]
 
 
-def test_the_page_shows_the_whole_module() -> None:
-    last = next(at for at, block in enumerate(BLOCKS) if "@hookimpl" in block)
+@pytest.mark.parametrize("excerpt", EXCERPTS, ids=lambda excerpt: excerpt.partition("\n")[0])
+def test_the_page_quotes_the_plugins(excerpt: str) -> None:
+    search = ROOT / "examples/dengine-sm-search/dengine_sm_search.py"
+    sources = MODULE.read_text() + search.read_text()
 
-    assert lines_of(MODULE.read_text()) == lines_of("".join(BLOCKS[: last + 1]))
+    assert any(textwrap.indent(excerpt, " " * n) in sources for n in (0, 4, 8))
 
 
-def test_the_page_shows_the_entry_point_and_the_benchmark() -> None:
+def test_the_page_shows_the_entry_point() -> None:
     entry_point = re.findall(r"```toml\n(\[project.*?)```", PAGE, re.S)[0]
-    benchmark = BLOCKS[-1][BLOCKS[-1].index("async def benchmark") :]
 
     assert entry_point in (PLUGIN / "pyproject.toml").read_text()
-    assert benchmark in (PLUGIN / "benchmark.py").read_text()
 
 
-def test_the_table_lists_the_twenty_methods() -> None:
-    expected = [
-        (
-            name,
-            ", ".join([*inspect.signature(method).parameters][1:]),
-            "async" if inspect.iscoroutinefunction(method) else "sync",
-            "yes" if hasattr(BaseStateMachine, name) else "",
-        )
-        for name, method in METHODS.items()
-    ]
+def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
+    names = runpy.run_path(str(MODULE)) | {"asyncio": asyncio}
+    exec(UNIT_TEST, names)
 
-    observed = re.findall(r"^\| `(\w+)\((.*?)\)` \| (a?sync) \| (yes)? ?\|", PAGE, re.M)
+    names["test_documents_survive_a_restart_and_a_snapshot"](tmp_path)
 
-    assert len(expected) == 20
+
+def test_the_table_lists_the_methods_that_the_base_class_does_not_supply() -> None:
+    expected = [name for name in METHODS if not hasattr(BaseStateMachine, name)]
+
+    observed = re.findall(r"^\| `(\w+)\(.*?\)` \|", PAGE, re.M)
+
+    assert (len(METHODS), len(expected)) == (20, 8)
     assert sorted(expected) == sorted(observed)
 
 
@@ -128,13 +125,15 @@ def test_the_installed_plugin_passes_the_kit(site: Path, tmp_path: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["rocksdb", "documents"])
-def test_three_nodes_print_what_the_page_shows(backend: str, site: Path, tmp_path: Path) -> None:
+def test_three_nodes_print_what_their_docstring_shows(
+    backend: str, site: Path, tmp_path: Path
+) -> None:
     script = ROOT / f"examples/three_nodes/on_{backend}.py"
 
     output = python("-W", "error", script, cwd=tmp_path, site=site)
 
     assert f"node-3 ({backend})" in output
-    assert f"```text\n{output}```" in PAGE
+    assert textwrap.indent(output, "    ") in script.read_text()
 
 
 def test_the_store_inherits_from_nothing(store: Any) -> None:

@@ -1,4 +1,4 @@
-"""The guide to custom state machines, and its example: a full-text index on SQLite."""
+"""The guide to the twenty methods, and its example: a full-text index on SQLite."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import shlex
 import shutil
 import sqlite3
 import sys
-import textwrap
 import urllib.request
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -27,8 +26,8 @@ from dengine_sm.client import BlockingClient
 ROOT = Path(__file__).parents[2]
 PLUGIN = ROOT / "examples/dengine-sm-search"
 MODULE = PLUGIN / "dengine_sm_search.py"
-PAGE = (ROOT / "docs/howto/custom-state-machine.md").read_text()
-PROGRAM, *EXCERPTS = re.findall(r"^```py\n(.*?)^```", PAGE, re.S | re.M)
+PAGE = (ROOT / "docs/plugins/twenty-methods.md").read_text()
+PROGRAM = re.findall(r"^```py\n(.*?)^```", PAGE, re.S | re.M)[0]
 SearchIndex = runpy.run_path(str(MODULE))["SearchIndex"]
 WORDS = ["pay", "100", "900", "tea", "two", "Zoë"]
 SEARCHES = [b"pay", b"tea OR 900", b'"pay 100"', b"t* NOT zoe", b"NEAR(pay two, 1)"]
@@ -75,15 +74,6 @@ def history(count, seed=0):
 
 def searches(index):
     return [index.handle_query(query) for query in SEARCHES]
-
-
-def test_the_page_quotes_the_plugin():
-    entry_point = re.findall(r"```toml\n(.*?)```", PAGE, re.S)[0]
-
-    assert entry_point in (PLUGIN / "pyproject.toml").read_text()
-    assert EXCERPTS
-    for excerpt in EXCERPTS:
-        assert any(textwrap.indent(excerpt, " " * n) in MODULE.read_text() for n in (4, 8))
 
 
 def test_a_search_ranks_the_present_documents(index):
