@@ -20,6 +20,7 @@ from dengine_sm._base.codec import decode
 from dengine_sm.application import SchemaError
 from dengine_sm.application._containers import btree, layout
 from dengine_sm.application._types.sort_keys import sort_key
+from dengine_sm.application.values import JSON
 from dengine_sm.storage._overlay import Overlay
 
 
@@ -195,6 +196,39 @@ def test_lookups_by_enum_value_and_by_the_start_of_a_key():
         shop.orders.index("seat")
     with pytest.raises(ValueError, match="a Table allows 2048"):
         shop.pairs["a" * 3000, 0] = 0
+
+
+class Seats(Machine):
+    tickets: Table[int, JSON] = table(unique=[("show", "seat")])
+
+
+@pytest.mark.parametrize(
+    ("fields", "advice"),
+    [
+        (("show", "seat"), "write index('show', 'seat')"),
+        (["show"], "write index('show')"),
+        (7, 'write index("field").find(value)'),
+    ],
+)
+def test_index_says_how_to_name_its_fields(fields, advice):
+    with pytest.raises(TypeError) as raised:
+        Seats().tickets.index(fields)
+
+    assert str(raised.value).endswith(advice)
+
+
+def test_get_on_an_index_says_what_to_write():
+    tickets = Seats().tickets
+    tickets[1] = {"show": 3, "seat": 7}
+    index = tickets.index("show", "seat")
+
+    with pytest.raises(AttributeError, match=r"write index\.find\(value\)\.first\(\)"):
+        index.get((3, 7))
+    with pytest.raises(AttributeError, match="'Index' object has no attribute 'fetch'"):
+        index.fetch((3, 7))
+
+    assert index.find(3, 7).first() == (1, {"show": 3, "seat": 7})
+    assert index.find(3, 8).first() is None
 
 
 def test_a_loop_may_change_the_table():

@@ -44,7 +44,10 @@ Renew: TypeAlias = Callable[[bytes], bytes]
 
 @dataclass(frozen=True)
 class Page(Generic[K, V]):
-    """Some rows of a `Selection`; a query may return it."""
+    """Some rows of a `Selection`; a query may return it.
+
+    It is a record, and so always true: test its `items`.
+    """
 
     items: list[tuple[K, V]]
     """Keys and values."""
@@ -64,6 +67,23 @@ class Selection(Rows, Generic[K, V]):
 
     Iterating yields pairs of key and value, and so does a slice. `key in selection` and
     `selection[key]` are lookups, as in a dict.
+
+    `len` and slices skip rows by reading only the pages of the index. A loop may change the table:
+    it sees the rows that were there when it began, without those deleted since.
+
+    A command or query can return a selection or its view as a `list`, `set` or `tuple`, and its
+    rows also as a `dict`. Callers, timers and tasks get a copy. In a field of a `Rejected`, it is
+    read after the rollback; pass a `list(...)` to keep the command's own changes.
+
+    It differs from Python's collections as follows.
+
+    - Iterating a selection: this yields `(key, value)`, and so do `reversed` and slices. `in` finds
+      a key or such a pair, also in a slice.
+    - `selection[key]`: this is a lookup by key. For a position, write `selection.items()[0]`.
+    - `==` on a selection or its views: it compares with a list in order, and with a dict or set in
+      any order.
+    - Other methods of a selection or its views: those that change, concatenate, copy or order a
+      list or dict raise. Use the table, `list(...)` or `dict(...)`.
     """
 
     _form = ITEMS
@@ -197,7 +217,15 @@ class Selection(Rows, Generic[K, V]):
         return self
 
     def keys(self) -> SelectedKeys[K]:
-        """Return the keys of the rows that are there now."""
+        """Return the keys of the rows that are there now.
+
+        This view and those of `values` and `items` leave out the rows that are deleted later. They
+        support `in`, `len`, positions, slices and `reversed`; `keys()` and `items()` also have the
+        operators of a set. `keys()` decodes no value.
+
+        In a call of a strict machine, each loop over a view starts at the first row. To take
+        batches, keep `iter(view)`. `next(view)` makes the view an iterator in any machine.
+        """
         return SelectedKeys(self, self._open(True))
 
     def values(self) -> SelectedValues[V]:
@@ -223,6 +251,7 @@ class Selection(Rows, Generic[K, V]):
         """Return at most `limit` rows, from the start or after the cursor of the page before.
 
         A cursor stays valid while rows come and go, and never leads outside the selection.
+        It encodes the key and the indexed values of the page's last row, so it is no secret.
         `offset` rows are skipped first, without being read.
 
         Raises:
@@ -260,7 +289,14 @@ def _has_hash(value: object) -> bool:
 
 
 class Index(Generic[K, V]):
-    """The rows of a table in the order of some fields, and then of their keys."""
+    """The rows of a table in the order of some fields, and then of their keys.
+
+    A bound or value that Python could not compare with the field raises `TypeError`, such as a
+    `date` for a `datetime`, or `"7"` for an `int`. `table.get("7")` finds nothing, as in a dict.
+
+    To list the distinct values without reading all rows, take `range(start).first()` repeatedly,
+    each time starting after the last value.
+    """
 
     def __init__(
         self,
@@ -285,6 +321,11 @@ class Index(Generic[K, V]):
         For several fields, a bound is a tuple, which may be shorter. `include_none` says whether
         the rows are selected whose None a bound would be compared with. Without it, None sorts
         first, and meeting such a row logs a warning, or raises in a strict machine.
+
+        `include_none=True` keeps those rows even with a lower bound. With tuples, it applies as in
+        SQL's `(show, seat) < (7, 20)`. Leading parts that both bounds share must be equal, so
+        `range((7,), (7, 20), include_none=True)` adds only the rows of show 7 without a seat.
+        Without bounds, it applies to the first field.
         """
         order = self._order
         low = b"" if start is None else order.bound(start)
@@ -306,6 +347,14 @@ class Index(Generic[K, V]):
 
     if not TYPE_CHECKING:  # loops and `in` end up in `__getitem__`
         __getitem__ = __len__ = _refuse
+
+        def __getattr__(self, name: str) -> Any:
+            if name == "get":
+                raise AttributeError(
+                    "an index has no get: write index.find(value).first(), which returns the key "
+                    "and the row, or None"
+                )
+            return object.__getattribute__(self, name)
 
     def __bool__(self) -> bool:
         return True

@@ -72,6 +72,22 @@ class IndexNotReady(DeployPending):
 def table(*, indexes: Iterable[Fields] = (), unique: Iterable[Fields] = ()) -> Table[Any, Any]:
     """Declare the indexes of a `Table` field: `table(indexes=["email", ("show", "placed")])`.
 
+    Keys and indexed fields are numbers, text, bytes, dates, times, durations, UUIDs, enums, None,
+    or tuples of these, with at most about 2,000 bytes. Values that are equal in Python are one key.
+    None sorts first, and text sorts by code point. A member of an `IntEnum`, a `StrEnum` or another
+    enum that equals its value sorts as that value. Other members sort by name, as do those of two
+    enums that have one class name and give a member's name different values.
+
+    An index names fields of a record, or keys of a JSON document. If a part of `"buyer.email"` is
+    missing, the value is None.
+
+    An index on a list or set field has an entry for each distinct item. So a row with an empty list
+    is not in the index, and a range has a row once for each matching item. An index may have one
+    such field, and others beside it, as in `("tags", "created")`.
+
+    A duplicate in a unique index raises `UniqueViolation` at the assignment. For a change in place,
+    it is raised when the outermost command ends, so that two rows can swap their values.
+
     Args:
         indexes: each is the name of a field of the values, or a tuple of several. `"buyer.email"`
             names a field of a field.
@@ -218,11 +234,21 @@ class Table(MappingContainer[K, V]):
     def index(self, field: str, /, *more: str) -> Index[K, V]:
         """Return the index on some fields, named as in `table`.
 
+        A lookup sees the command's earlier assignments and changes in place. For that, it checks
+        the indexed fields of each row of the table that the command still holds. A command that
+        keeps thousands of rows in a list and makes a lookup for each therefore takes quadratic
+        time, and the node logs a warning. Keep the keys in the list instead, or loop over
+        `values()` directly.
+
         Raises:
+            TypeError: the names are not separate strings, as in `index("show", "seat")`.
             LookupError: no such index is declared.
             IndexNotReady: it is new, and its deploy waits for nodes with other code.
         """
-        name = ",".join([field, *more])
+        try:
+            name = ",".join([field, *more])
+        except TypeError:
+            raise _not_field_names(field, *more) from None
         if not name or (order := self._orders.get(name)) is None:
             known = ", ".join(map(repr, filter(None, self._orders))) or "none"
             raise LookupError(f"no index on {name!r:.80}: the table has {known}")
@@ -290,7 +316,10 @@ class Table(MappingContainer[K, V]):
         return key
 
     def next_key(self: Table[int, V]) -> int:
-        """Reserve a key above all that the table has, has had or has reserved; the first is 1."""
+        """Reserve a key above all that the table has, has had or has reserved; the first is 1.
+
+        Use it for a row that contains its own id. A command that fails uses up no key.
+        """
         if not self._has_numbers():
             raise TypeError("expected a Table with int keys, to generate one")
         key = self._last_key() + 1
@@ -556,6 +585,15 @@ def items_among(table: Table[Any, Any], keys: Iterable[bytes]) -> list[Any]:
     rows = [table._rows.get(key) for key in keys if key.startswith(trees.get("", END) + b"k")]
     items = map(decode_prefix, filter(None, rows))
     return [length, *((table._keys.unpack(k), table._values.unpack(v)) for k, v in items)]
+
+
+def _not_field_names(*given: object) -> TypeError:
+    names = [name for one in given for name in (one if isinstance(one, tuple | list) else [one])]
+    if not (names and all(isinstance(name, str) for name in names)):
+        return TypeError('index takes the names of fields: write index("field").find(value)')
+    return TypeError(
+        f"index takes each field as an argument: write index({', '.join(map(repr, names)):.200})"
+    )
 
 
 def _header(length: int, trees: Mapping[str, bytes], unready: list[str]) -> bytes:
