@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import re
-from pathlib import Path
+from itertools import pairwise
 
 import pytest
 from support.applications import node_of, program
@@ -188,8 +190,13 @@ async def test_a_strict_machine_refuses_a_doubtful_deploy(tmp_path):
     assert await run(small_site(STRICT, User=token), tmp_path, "pass", "len(self.users)") == "1"
 
 
-def test_the_manual_has_a_row_for_each_doubt():
-    page = (Path(__file__).parents[2] / "docs/reference/machine.md").read_text()
-    section = page.partition("## Doubts")[2].partition("\n## ")[0]
+def test_each_doubt_has_a_description_for_the_manual():
+    body = ast.parse(inspect.getsource(Doubt)).body[0].body
 
-    assert section.count("\n| ") - 1 == len(Doubt)
+    described = [
+        member.targets[0].id
+        for member, below in pairwise(body)
+        if isinstance(member, ast.Assign) and isinstance(below, ast.Expr)
+    ]
+
+    assert described == [one.name for one in Doubt]
