@@ -31,6 +31,15 @@ __all__ = ["describe", "from_json", "json_of", "json_schema", "parse_arguments",
 def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> list[Any]:
     """Return the arguments of a call: in order, or as `name=value`.
 
+    A word is plain text if its parameter accepts that, and otherwise JSON. `null` is None for any
+    optional parameter, and `"null"` in double quotes is the text. Likely mistakes are refused:
+
+    - broken JSON, `True`, `False` or `None`, for a parameter that also takes arrays or objects;
+    - `x=1`, if `x` resembles the name of a parameter; `note=x=1` sends it as text;
+    - a name that is given twice, an unknown field of a model, or text that is not UTF-8;
+    - a number of more than 4,300 digits or with an exponent beyond 400 or -400, a `float` that
+      overflows, or a `Decimal` that is not finite.
+
     Raises:
         TypeError: one is missing, too many, misspelt, or of the wrong type.
     """

@@ -8,7 +8,6 @@ import re
 from collections import abc
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from random import Random
 from types import new_class
 
@@ -16,6 +15,7 @@ import pytest
 from support.effort import EFFORT
 
 from dengine_sm import Machine, Table, table
+from dengine_sm.application import Selection
 from dengine_sm.application._containers.selection_views import SelectedItems
 
 KEYS = range(-2, 7)
@@ -166,26 +166,26 @@ def contents(kind, collection):
 SAYS_WHAT_TO_WRITE = re.compile(r"^held\S*: .*expected|^held\[.*\]: .*expected|: write ")
 DIFFERENCES = {
     "`repr`": r"(set|table|selection.*|dict\..*|table\..*) __repr__ differs",
-    "order of a set": r"set (__iter__|pop) differs",
-    "order of a table": r"table popitem differs",
-    "some wrong arguments": (
+    "Order of a set": r"set (__iter__|pop) differs",
+    "Order of a table": r"table popitem differs",
+    "Some wrong arguments": (
         r"(set __[ir]?(and|or|sub|xor)__|list pop|.*\.\w+ copy.copy|.*\.items \w+) accepts"
         r"|selection\S* (in|__contains__|get) accepts|list __setitem__ raises"
         r"|(dict pop|table pop|selection.* in|selection.* __contains__|.*\.items \w+) unhashable"
     ),
-    "iterating a selection": (
+    "Iterating a selection": (
         r"selection ((__iter__|__reversed__|in|__contains__) differs|__getitem__ accepts)"
     ),
     "`selection[key]`": r"selection as a list (__getitem__ \w+|in differs|__contains__ differs)",
     "`==` on a selection or its views": r"selection(\.\w+)? __(eq|ne)__ differs",
-    "other methods of a selection or its views": (
+    "Other methods of a selection or its views": (
         r"selection.* (__(del|set)item__|__[ir]?(add|mul)__|append|clear|copy|extend|insert|mapping"
         r"|pop|remove|reverse|sort) raises|selection (__[ir]?or__|fromkeys|popitem|setdefault"
         r"|update) raises|selection as a list (count|index) \w+"
         r"|selection.* as a list __[gl][et]__ \w+"
     ),
 }
-"""For rows of the manual's table of differences: the subjects, operations and how they differ."""
+"""For the differences that the docstrings list: the subjects, operations and how they differ."""
 
 
 def how_they_differ(kind, expected, observed):
@@ -221,9 +221,8 @@ def differences(kind, value, make):
     ("kind", "value", "make"),
     [pytest.param(*one, id=f"{one[0]} of {one[1].__name__}") for one in subjects()],
 )
-def test_each_operation_gives_pythons_answer_or_is_in_the_manual(kind, value, make):
-    page = (Path(__file__).parents[2] / "docs/reference/machine.md").read_text()
-    rows = re.findall(r"^\| (.+?) \|", page.partition("| differs from Python |")[2], re.MULTILINE)
+def test_each_operation_gives_pythons_answer_or_is_documented(kind, value, make):
+    rows = re.findall(r"^ *- (.+?): ", f"{Machine.__doc__}{Selection.__doc__}", re.MULTILINE)
     known = "|".join(DIFFERENCES[row] for row in rows if row in DIFFERENCES)
 
     found = dict(differences(kind, value, make))

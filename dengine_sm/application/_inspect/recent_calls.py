@@ -1,4 +1,8 @@
-"""Keeps the last calls of an application for its status page."""
+"""Keeps the last calls of an application for its status page.
+
+The status page lists rejected and repeated calls too, but no results, queries or timers. Its values
+look as in results, so a model's exclusions and serializers hold.
+"""
 
 from __future__ import annotations
 

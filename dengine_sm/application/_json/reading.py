@@ -51,6 +51,21 @@ _MOST_CHARS = 1000
 def from_json(type_: Type, value: Any) -> Any:
     """Return the value that JSON stands for; constructors and validators run once.
 
+    Besides the forms that `json_of` writes, this accepts `2.0` for an `int`, a number for a
+    `Decimal`, and an array for a `NamedTuple`. It ignores fields with `init=False`, and refuses an
+    unknown field, except in a pydantic class.
+
+    The fields of a pydantic model may be given by alias or by name. If these forms do not match,
+    pydantic reads the whole model. It also accepts enum values, ISO 8601 durations, `"1"` for an
+    `int`, and alias paths, and it ignores unknown fields unless the model has `extra="forbid"`.
+    Either way, a `datetime` needs a time zone. To have pydantic check a dataclass within a model,
+    make it a pydantic dataclass.
+
+    If several members of a union match, the first that holds the value exactly is taken: this
+    decides between `int` and `float`, or `list` and `tuple`. A `date`, an enum or a record wins
+    over a later `str`, `dict` or `JSON`. A record with all its fields wins over a later one that
+    needs defaults or ignores keys. In other cases, the first member is taken with a warning.
+
     Args:
         type_: of the value.
         value: as from `json.loads(text, parse_float=Decimal)`, or from `json_of`.

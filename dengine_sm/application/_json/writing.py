@@ -33,6 +33,20 @@ def json_of(value: Any) -> Any:
     The exclusions, serializers, computed fields and aliases of pydantic hold. A `SecretStr` is
     masked, and private attributes are left out.
 
+    In a pydantic model or dataclass, at any depth, a field with `exclude`, `exclude_if`, an alias,
+    a serializer or a `ser_json_*` setting has the form that it declares. What a serializer or
+    computed field returns has pydantic's form; annotate the return type, or its schema allows any
+    value. Other fields have the manual's forms, so an enum member is its name. A `RootModel` has
+    the form of its root.
+
+    `exclude` and `exclude_if` also work on a `TypedDict` or a plain dataclass outside a model, but
+    only in results and in the fields of a `Rejected`. This function alone, the status page and the
+    lists of tasks and timers do not know the declared type, so they show such fields.
+
+    Sets are sorted. A `Flag` is `"READ|WRITE"`. A float that is not finite is `"NaN"`, `"Infinity"`
+    or `"-Infinity"`. A dict's key that is not text is written as JSON text; if keys would collide,
+    or are binary, the dict is `[[key, value], ...]`.
+
     Raises:
         TypeError: a serializer or a computed field has failed.
     """

@@ -1,6 +1,13 @@
 """Replaces the stored schema by that of a class, and converts values in the background.
 
 `adopt` checks no row of a dict or table, and leaves new indexes to be built: see `dry_run.py`.
+
+A `NamedTuple` key may gain fields at its end: the table is stored again under the longer keys, and
+cursors stay valid. A `NamedTuple` that a table sorts by cannot change while it is in a union with
+other tuples.
+
+An extra key of a pydantic model may become a field, which then has the stored value. Once new code
+has written the row, old code neither sees nor sets the key.
 """
 
 from __future__ import annotations

@@ -314,11 +314,37 @@ class Command(Operation[M_contra, P, R_co]):
     """Marks a method that may change the state.
 
     If it raises, nothing has changed, whether the caller catches the exception or not.
+
+    Arguments and results are copies, checked against their annotations. A command that returns
+    nothing needs no `-> None`. A call runs in its caller's `decimal` context.
+
+    The validators and `__post_init__` of an argument run again before the call, on a copy, and what
+    they convert is discarded. JSON from HTTP or `dengine-sm call` is validated only once, when it
+    becomes an object, and any error refuses it. With an `Idempotency-Key`, its validators also run
+    again.
+
+    A call between the methods of a machine is a plain Python call, without copies or checks. If the
+    outer command catches an exception, the inner command's changes are rolled back in place.
+    Variables and arguments that refer to stored objects see the rollback; other arguments keep
+    their changes.
+
+    Saving the changes that a command makes in place has three costs:
+
+    - Each mutable value that the command reads stays in memory until the command ends.
+    - The final check is cheap for a flat value, such as a model or list of numbers and text. A
+      value with mutable parts, nested records, or private or extra attributes is encoded again,
+      which about doubles its cost.
+    - Each inner call of a command or query looks at all mutable parts of its arguments. Pass a
+      large list to a plain method instead.
     """
 
 
 class Query(Operation[M_contra, P, R_co]):
-    """Marks a method that only reads the state."""
+    """Marks a method that only reads the state.
+
+    Any change raises `TypeError`, also if a command has called the query. In a query, `self.now` is
+    the present time. Arguments and results are treated as those of a `Command`.
+    """
 
     is_read_only = True
 

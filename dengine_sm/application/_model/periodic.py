@@ -74,9 +74,22 @@ class Schedule:
 def every(interval: timedelta, /, *, missed: Literal["once", "skip"] = "once") -> Callable[[C], C]:
     """Run a command without parameters periodically; write it above `@command`.
 
+    The following also holds for `cron`. A subclass that overrides the command keeps its schedule,
+    unless it declares another. `self.timers.clear()` and `self.cancel` leave the schedule's timer
+    in place, and deleting it from `self.timers` raises `ValueError`. An edited schedule takes
+    effect with the deploy, also in a rollback; until then, the stored one runs.
+
+    If the clock is set back by up to an hour, the next run keeps its time, so none repeats. Only an
+    `every` whose interval is shorter than that step resumes at once. If the clock is set back by
+    more, the node plans all runs again, and those whose time comes again repeat.
+
+    After a crash, the command is listed as `failed` until it runs without one, an operator cancels
+    the failure, or its schedule is removed.
+
     Args:
         interval: the command is due at its multiples since 1970 in UTC, such as each full hour.
         missed: whether runs that were missed, as while no node ran, become one late run or none.
+            `"skip"` leaves out only a run that is more than a minute late.
     """
     if not isinstance(interval, timedelta):
         raise TypeError(f"every: expected a timedelta, observed {interval!r:.80}")
@@ -89,6 +102,16 @@ def cron(
     expression: str, /, *, zone: str = "UTC", missed: Literal["once", "skip"] = "once"
 ) -> Callable[[C], C]:
     """Run a command without parameters by the calendar; write it above `@command`.
+
+    A field has numbers, lists, ranges, steps, and names such as `jan` or `sat-sun`. Sunday is 0 or
+    7. If neither the day of the month nor the day of the week begins with `*`, a day needs to match
+    only one of them. `@hourly`, `@daily` (or `@midnight`), `@weekly`, `@monthly` and `@yearly` (or
+    `@annually`) stand for all five fields. The extensions of cronsim work too, such as `L` for the
+    last day of the month.
+
+    When daylight saving time begins or ends, a command with a fixed hour and minute runs once:
+    right after the gap if its time is skipped, and the first time if its time comes twice. With `*`
+    as hour or minute, it runs whenever the clock matches.
 
     Args:
         expression: minute, hour, day of the month, month and day of the week, as in a crontab.

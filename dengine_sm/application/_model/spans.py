@@ -5,6 +5,18 @@ results, or the text of an exception, since each of these may hold user data.
 
 The caller's trace context follows an encoded call as a CBOR map, after the `decimal` context if
 there is one. Earlier releases ignore it, and it is not logged.
+
+The attributes are `dengine_sm.kind` (command, query, timer or task), `db.system.name` (dengine_sm),
+`db.namespace` (the machine) and `db.operation.name` (the method). A task has
+`messaging.destination.name`, `messaging.message.id` and `dengine_sm.attempt`, which counts from 1.
+An `exception` event has files and lines.
+
+The server span, and the link to tasks, need a provider in the process that runs the node. A query
+in the caller's process has only the client span. In a cluster, a command that loses a conflict has
+a server span for each run. Watches have no spans.
+
+The trace context affects neither a result nor an idempotency key. It is stored only with a task
+whose command was sampled, until the task succeeds or is cancelled.
 """
 
 from __future__ import annotations

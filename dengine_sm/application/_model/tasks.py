@@ -283,6 +283,33 @@ def task(
 ) -> Any:
     """Mark a function, `def` or `async def`, for `after_commit`; its parameters need types.
 
+    A wrong option raises at import. An attempt may begin up to half a second after its pause. After
+    an edit of the options, a waiting task keeps the time of its next attempt, and the new values
+    apply from that attempt on. An attempt that raises `DeployPending` is repeated, and does not
+    count as failed.
+
+    In a cluster, one node runs all tasks. Another takes over about 5 s after it dies, or to run a
+    task that only newer code has. After an outage of the log, the node has 10 s to reconnect first.
+
+    If the process dies during a task, that is no failed attempt, but the node counts the crash:
+
+    - After the first, it logs the names of the interrupted tasks, and runs them again.
+    - After the second, it runs those tasks one at a time while all others wait, to find the cause.
+    - After the third, it quarantines the task that was running.
+
+    The node retries a quarantined task after 30 s. Each further crash makes the pause four times as
+    long, up to a day. All quarantined tasks share this back-off, so many of them crash the service
+    no more often than one does. The task also runs again when a node starts with its function
+    edited and imported.
+
+    The workers of a data directory share the count of crashes. A cluster keeps it in the log; to
+    save a commit, it does not record a task's first start, so the first crash may go uncounted. A
+    process that exits normally, or closes its connection, has not crashed. One that a signal ends
+    has, but that only delays the task.
+
+    To find a function that has moved, the node imports the module that it was in, and the modules
+    that commands import in their bodies.
+
     Args:
         function: stored tasks find it by its name, also after it has moved to another module.
         timeout: after which an attempt counts as failed.
@@ -526,6 +553,9 @@ class Tasks:
 
     def describe(self, waiting: Mapping[Any, str]) -> dict[str, Any]:
         """Return counts, and an error, for the status; nothing if there is no task.
+
+        `pending` is the total over all states, and `failing` that over all states but `pending`.
+        `states` has the count of each state, and `examples` up to three of its tasks.
 
         Args:
             waiting: the names of the tasks that this program lacks, by their keys.

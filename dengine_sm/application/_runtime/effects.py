@@ -19,6 +19,11 @@ ended too early costs an evaluation, and clocks need not agree.
 
 A reservation is the first part of an effect that never gets another; its id names a node and a
 time. So every release applies it alike: it renews the turn, and the next effect discards it.
+
+A log that 0.5.0 has written may have recorded excerpts of the state. Each is two entries: a random
+key after the bytes FF 4B 31, and the encrypted rows after FF 58 31. No other release writes or
+reads them. Every release that reads effects rejects both, so they change no row, and a purge erases
+them with the rest of the log.
 """
 
 from __future__ import annotations

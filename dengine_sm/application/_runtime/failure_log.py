@@ -16,6 +16,9 @@ class FailureLog:
     """Logs at most 10 failures of one kind in a minute; any thread may use it.
 
     Failures are of one kind if they have the same message, job, exception class and lines.
+
+    The next record says how many were left out. The frames of a timer have no local variables. In a
+    cluster, only the node that ran the job logs it.
     """
 
     def __init__(self) -> None:

@@ -4,6 +4,14 @@
 
     a place          a busy node queues again in the append of its effect, which saves a round trip
     a reservation    a node that has lost its turn while it was silent asks for a longer silence
+
+A node evaluates calls optimistically, and takes the lease only if another effect has committed
+first. It renews the lease for up to 30 s, and as long again for each timer. The other nodes revoke
+the lease of a node that is silent for one second, unless it has reserved more time. The calls that
+a node evaluates together share one log entry, so their `ApplyResult`s have the same index.
+
+A command that holds the GIL keeps its node silent, so its lease is revoked. The node runs the
+command again, and first reserves one second plus twice the measured silence, up to 30 s.
 """
 
 from __future__ import annotations

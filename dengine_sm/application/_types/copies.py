@@ -4,6 +4,17 @@ A built record gets the newer fields of the record that it overwrites, or their 
 wrong if it is a copy, which Python does not record. So the command fails where a copy is proven
 and a value is lost, and raises a doubt where a record may be a copy. After a removal, any built
 record may be one.
+
+In old code, a copy such as `replace(user)` does not get the fields that newer code has added. The
+command fails if it removes the original while the copy keeps one of its strings or large numbers,
+or if it overwrites another record with an unchanged copy. An argument that equals a removed record
+counts as its copy. In a list, a constructed record overwrites only an equal one; replacing another
+that has the newer field fails, also by assigning the container.
+
+For an older caller, the node runs the command to find the overwritten record, rolls back, and runs
+it again with the stored value. If the argument overwrites nothing, resetting a stored value to the
+default fails. Timers and tasks whose arguments are missing the field count as older callers, and so
+does a task's thread that runs in its context, as with `asyncio.to_thread`.
 """
 
 from __future__ import annotations

@@ -38,6 +38,9 @@ class StoredAs:
 
     It works for the fields of a `Machine` and of records. Rows, indexes and calls go on using the
     stored name, so no data is rewritten, and code with either name can run.
+
+    Keep it in the code for good. Only JSON has the new name; `dropped` and `__dropped__` take
+    stored names. To add a dropped field again exactly as it was, give it another stored name.
     """
 
     name: str = attrs.field()

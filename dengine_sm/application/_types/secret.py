@@ -25,6 +25,11 @@ class Secret:
 
     The history, dumps, exports, the lists of tasks and timers, and the status page mask its value.
     The application and its callers see it as usual, and it is stored without encryption.
+
+    A mark anywhere in an annotation masks the whole parameter or field, but a mark on the values of
+    a machine's dict or table leaves the keys visible. Adding or removing a mark needs no new
+    version, and takes effect with the first commit of the edited code. A rollback to code without
+    the mark removes it.
     """
 
 

@@ -61,6 +61,39 @@ _MOST_VARIANTS = 64
 def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
     """Return the type of an annotation.
 
+    These rules hold for the values of every `Machine`, in addition to those in the manual.
+
+    An abstract collection is stored and read back as a built-in one, so an edit from one to the
+    other changes no schema. `Sequence`, `MutableSequence`, `Collection` and `Iterable` are a
+    `list`; `Mapping` and `MutableMapping` are a `dict`; `Set`, `AbstractSet` and `MutableSet` are a
+    `set`. Any instance is accepted, such as a `range` for a `Sequence`, except a `str` and an
+    iterator. Keys and the items of a set cannot have these types.
+
+    A `datetime` keeps its instant. A `ZoneInfo`, or a zone with an IANA name from pytz, dateutil or
+    pendulum, is read back as the `ZoneInfo` of that name, and a fixed offset as a `timezone`. A
+    `time` has no zone, or a fixed offset. As a key, a `NamedTuple` equals the plain tuple. A
+    `TypedDict` may use `NotRequired` and `total=False`.
+
+    A result, or a field of a `Rejected`, is converted to its annotated class where that loses no
+    data. This holds at any depth, and also within an argument of a mutable type:
+
+    - `dict` and `TypedDict` accept any mapping, such as a `Counter`; `set` and `frozenset` any set.
+    - `list`, `tuple`, `str`, `bytes`, `int` and `float` accept a subclass, such as a `NamedTuple`
+      or a member of a `StrEnum`.
+    - `list` and `set` accept a view, such as `values()`. They, `tuple` and `dict` accept a
+      selection.
+    - `Decimal` accepts an `int`, and `timedelta` accepts 0, which `sum` returns for no items.
+    - A subclass of a record is refused, because its own fields would be lost. So is a `datetime`
+      for a `date`.
+
+    A stored pydantic model keeps its fields, extra fields, private attributes and
+    `model_fields_set`. Private attributes need types that can be stored. `EmailStr`, `AnyUrl` and
+    its subclasses, `AwareDatetime`, past and future dates, and `Annotated` constraints work.
+
+    A JSON document and a value of a recursive type may be nested 100 levels deep. In a recursive
+    type, each record, list, tuple or set is one level, a `dict` is two, and a union of several
+    types besides None adds one. A deeper value, or one that contains itself, raises `TypeError`.
+
     Args:
         annotation: resolved, not text.
         names: of the scope in which classes were defined, to resolve their annotations.

@@ -49,6 +49,26 @@ class MachineTests(Fixtures):
 
         def invariant_stock_is_not_negative(self, inventory):  # optional
             assert all(left >= 0 for left in inventory.stock.values())
+
+    By default, an argument is one of these:
+
+    - a few small values of its annotation, so that calls use the same keys;
+    - a one-word string literal in the method, such as `"admin"`;
+    - one with which the method has succeeded before;
+    - a string, `bytes`, integer, UUID or record that an earlier call has returned or stored. An
+      integer beyond 1,000 or -1,000 is reused only for an argument named `id` or `*_id`.
+
+    An invariant runs on the initial state, after every call, and after time has passed and due
+    timers have run. It fails if it raises, or returns a false value other than None. It may read
+    fields and call queries, and its changes are discarded. A query may raise any exception.
+
+    The profile `quick` runs 30 sequences of 30 steps, `standard` 200 of 50, and `deep` 3,000 of 80.
+    In a failure, `wait 1000 ms` advances the clock and runs the due timers. The seed does not fix
+    `self.random` or other random sources, so a failure that depends on them may shrink less.
+
+    The reports name the checks `COMMANDS`, `INVARIANTS`, `UPGRADE` and `HISTORIES`. They also list
+    the methods that never succeeded, in JSON and JUnit XML as `never_succeeded`; calls by timers
+    are not counted there.
     """
 
     machine: ClassVar[type[Machine]]
@@ -58,6 +78,9 @@ class MachineTests(Fixtures):
     """Hypothesis strategies that replace the default arguments.
 
     A key is a type, `"method.argument"`, or `"method"` for a dict of all its keyword arguments.
+    The strategy of a type also applies inside records and containers, and that of an argument
+    overrides it. A method's dict may leave out arguments with defaults. An unknown method or
+    argument raises `TypeError` when the test class is defined.
     """
 
     def __init_subclass__(cls) -> None:
