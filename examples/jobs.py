@@ -12,8 +12,7 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm import Machine, Node, NodeBuilder, NodeConfig, Rejected, Timer, command, query
-from dengine_sm.config import NodeSection
+from dengine_sm import AsyncConnection, Machine, Rejected, Timer, command, connect_async, query
 
 MAX_ATTEMPTS = 3
 
@@ -39,7 +38,7 @@ class LeaseLost(Rejected):
     """Another worker may have the job by now: the result must not be used."""
 
 
-class Jobs(Machine, strict=True):
+class Jobs(Machine, strict=True, needs_serve=True):
     """Jobs wait, are leased to workers, and end as done or given up."""
 
     waiting: dict[int, Job]
@@ -89,17 +88,17 @@ class Jobs(Machine, strict=True):
         return not (self.waiting or self.leased)
 
 
-async def work(node: Node, name: str) -> None:
+async def work(jobs: AsyncConnection[Jobs], name: str) -> None:
     """Do jobs until none is left; the job `hard` always takes too long."""
-    while not await node.query(Jobs.is_idle):
-        taken = await node.execute(Jobs.take, name, timedelta(milliseconds=50))
+    while not await jobs.query(Jobs.is_idle):
+        taken = await jobs.execute(Jobs.take, name, timedelta(milliseconds=50))
         if taken is None:
             await asyncio.sleep(0.01)
             continue
         number, task = taken
         await asyncio.sleep(0.1 if task == "hard" else 0.001)
         try:
-            await node.execute(Jobs.done, number, name)
+            await jobs.execute(Jobs.done, number, name)
             print(f"{name} did {task}")
         except LeaseLost:
             print(f"{name} was too slow for {task}")
@@ -107,11 +106,11 @@ async def work(node: Node, name: str) -> None:
 
 async def main(data_dir: Path) -> None:
     """Let two workers do some jobs."""
-    config = NodeConfig(node=NodeSection(data_dir=data_dir))
-    async with NodeBuilder(config).state_machine(Jobs).build() as node:
+    jobs = connect_async(Jobs, data_dir)
+    async with jobs.serve():  # the service runs the timers
         for task in ("sweep", "hard", "wash"):
-            await node.execute(Jobs.add, task)
-        await asyncio.gather(work(node, "ann"), work(node, "ben"))
+            await jobs.execute(Jobs.add, task)
+        await asyncio.gather(work(jobs, "ann"), work(jobs, "ben"))
 
 
 if __name__ == "__main__":

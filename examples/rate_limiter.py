@@ -5,15 +5,13 @@ Run it: `python examples/rate_limiter.py`
 
 from __future__ import annotations
 
-import asyncio
 import tempfile
 from datetime import datetime, timedelta
 from pathlib import Path
 
 import attrs
 
-from dengine_sm import Machine, NodeBuilder, NodeConfig, command
-from dengine_sm.config import NodeSection
+from dengine_sm import Machine, command, connect
 
 
 @attrs.frozen
@@ -41,14 +39,13 @@ class RateLimiter(Machine, strict=True):
         return tokens >= 1
 
 
-async def main(data_dir: Path) -> None:
+def main(data_dir: Path) -> None:
     """Make ten calls at once."""
-    config = NodeConfig(node=NodeSection(data_dir=data_dir))
-    async with NodeBuilder(config).state_machine(RateLimiter).build() as node:
-        answers = [await node.execute(RateLimiter.allow, "alice") for _ in range(10)]
+    with connect(RateLimiter, data_dir) as limiter:
+        answers = [limiter.execute(RateLimiter.allow, "alice") for _ in range(10)]
         print(f"{sum(answers)} of {len(answers)} calls were allowed")
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as directory:
-        asyncio.run(main(Path(directory)))
+        main(Path(directory))

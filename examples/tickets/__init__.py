@@ -1,1 +1,1 @@
-"""A ticket shop as a web service; docs/howto/web-service.md explains it."""
+"""A ticket shop as a web service; docs/applications/web-service.md explains it."""

@@ -11,13 +11,13 @@ from pydantic import BaseModel
 from dengine_sm import ClientError, Rejected, connect_async
 from tickets.shop import DATA, Booking, Shop, Ticket, status_of
 
-shop = connect_async(Shop, DATA, host=True)
+shop = connect_async(Shop, DATA)
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    """Open before the first request, so that pending receipts are sent after a restart."""
-    async with shop:
+    """Make this worker the service, which deploys the code and sends the mail."""
+    async with shop.serve():
         yield
 
 

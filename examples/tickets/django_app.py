@@ -1,4 +1,4 @@
-"""The booking in Django. In `examples/`, run `gunicorn -w 3 tickets.django_app:app`."""
+"""The booking in Django. `django_wsgi.py` shows how to run it."""
 
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from dengine_sm import ClientError, Rejected, connect
 from tickets.shop import DATA, Booking, Shop, status_of
 
-shop = connect(Shop, DATA, host=True)
+shop = connect(Shop, DATA)
 
 
 def book(request: HttpRequest) -> HttpResponseBase:

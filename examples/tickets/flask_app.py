@@ -1,4 +1,4 @@
-"""The booking in Flask. In `examples/`, run `gunicorn --preload -w 3 tickets.flask_app:app`."""
+"""The booking in Flask. `gunicorn_conf.py` shows how to run it."""
 
 from flask import Flask, request
 from flask.typing import ResponseReturnValue
@@ -7,7 +7,7 @@ from pydantic import ValidationError
 from dengine_sm import ClientError, Rejected, connect
 from tickets.shop import DATA, Booking, Shop, status_of
 
-shop = connect(Shop, DATA, host=True)
+shop = connect(Shop, DATA)
 app = Flask(__name__)
 
 

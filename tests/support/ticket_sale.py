@@ -37,7 +37,10 @@ EXAMPLE = ROOT / "examples/tickets"
 SERVERS = {
     "uvicorn": "uvicorn tickets.api:app --workers {workers} --fd {fd}",
     "reload": "uvicorn tickets.api:app --reload --reload-dir tickets --fd {fd}",
-    "gunicorn": "gunicorn tickets.flask_app:app --preload --workers {workers} --bind fd://{fd}",
+    "gunicorn": (
+        "gunicorn tickets.flask_app:app --config tickets/gunicorn_conf.py --preload "
+        "--workers {workers} --bind fd://{fd}"
+    ),
 }
 PATIENCE_S = 120
 
