@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.shell import Shell
 
-PAGE = (Path(__file__).parents[2] / "docs/tutorial.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/applications/tutorial.md").read_text()
 
 
 @pytest.mark.slow
