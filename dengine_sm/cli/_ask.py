@@ -86,7 +86,9 @@ class Ask:
             return await call(client)
 
 
-def visitor_option(*, runs_code: bool = False) -> Callable[[Function], Function]:
+def visitor_option(
+    *, runs_code: bool = False, needed_by: str = "Only a custom state machine needs it."
+) -> Callable[[Function], Function]:
     """Add `--machine`, for the temporary node of `node_options`."""
 
     def keep(ctx: click.Context, _option: click.Parameter, machine: str | None) -> None:
@@ -98,7 +100,7 @@ def visitor_option(*, runs_code: bool = False) -> Callable[[Function], Function]
         expose_value=False,
         callback=keep,
         help="The class to run if no node on this computer has the data open."
-        + ("" if runs_code else " Only a custom state machine needs it."),
+        + ("" if runs_code else f" {needed_by}"),
     )
 
 
@@ -138,7 +140,7 @@ def _ssl_context(
 
 
 def node_options(
-    use: Use, *earlier: str, may_override: bool = False
+    use: Use, *earlier: str, may_override: bool = False, timeout_help: str = ""
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add `--target`, `--timeout` and TLS; the command gets the argument `ask`, an `Ask`.
 
@@ -146,6 +148,7 @@ def node_options(
         use: of the data.
         earlier: see `target_option`.
         may_override: see `target_option`.
+        timeout_help: for a command that treats the default of `--timeout` in its own way.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -161,9 +164,9 @@ def node_options(
             "timeout_s",
             type=Seconds(min=0, min_open=True),
             default=10.0,
-            show_default=True,
+            show_default=not timeout_help,
             metavar="SECONDS",
-            help="How long to wait for each answer; also as 500ms or 2m.",
+            help=timeout_help or "How long to wait for each answer; also as 500ms or 2m.",
         )
         @_file_option("--tls-ca", "CA bundle for verifying the node's certificate; enables TLS.")
         @_file_option("--tls-cert", "Your own certificate, if the node asks for one.")

@@ -57,6 +57,9 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool) -> None:
     The node may be running or stopped. The file is a tar archive of one point in time, which can be
     restored on any backend. It is verified before it replaces an older one. FILE may be a pipe, or
     - for standard output.
+
+    The directory of a stopped node is only read. TMPDIR then needs room for its log, its state and
+    one snapshot.
     """
     with replacing(file) as aside:
         fetch_backup(aside, machine, ask)
@@ -115,7 +118,7 @@ _branch_option = click.option(
     "--branch",
     type=click.IntRange(min=1),
     metavar="NUMBER",
-    help="Read this branch of a continuous backup in place of the current one.",
+    help="Read this timeline (branch) of a continuous backup in place of the current one.",
 )
 
 
@@ -142,6 +145,14 @@ def verify(target: Target, branch: int | None, machine: str | None, as_json: boo
     position and time they reach. Given the state machine's code, it also installs each snapshot in
     a temporary directory. Changes nothing. Exit code 4 if something is missing, damaged, of an
     unknown format, or does not install.
+
+    It replays no log. If the code no longer reads the format of an older snapshot, it only names
+    that snapshot. --json reports what it has installed in `installed`. A copy of a running node's
+    directory can be missing the end of the log.
+
+    It cannot tell that a backup's writer has stopped, or that an older copy has replaced the
+    backup. To notice that, compare its last position with `shipped_index` in the node's status. A
+    damaged object stays until it expires; a new target gives you an intact backup at once.
     """
     from dengine_sm._admin.verify import verify_directory
 
@@ -266,7 +277,7 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
     "dengine-sm restore s3://bucket/shop --target ./data --take-over",
 )
 @click.argument("text", type=LocationText(), metavar="SOURCE")
-@moment_option("--until", "Restore the state of this moment in the history.")
+@moment_option("--until", "Restore the state at this point in the history.")
 @moment_option(
     "--since", "Of a continuous backup, copy only the history that reaches back to this."
 )
@@ -307,6 +318,13 @@ def restore(
     URL, or the .toml file of a node: that is only read, now or --until a point in time. A
     continuous backup, by its path or URL, is restored with its history. The new directory is for a
     single node; `dengine-sm cluster seed` restores a cluster.
+
+    A point in time outside the history is refused, and the error names the available range. The
+    restored store has a new cluster id. If root runs the command, the new files get the owner of
+    the data directory. A continuous backup is downloaded eight objects at a time.
+
+    With --bump-revision, keys keep their own revisions. Without it, the restore of a key-value
+    store logs a warning, which `--bump-revision 0` turns off.
     """
     from dengine_sm._admin.restore import restore as restore_from
     from dengine_sm._history.archive import open_backup

@@ -45,8 +45,11 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     `name=value`; durations as 10m, 2h or 1.5s; lists, dicts and records as JSON. Negative
     numbers need their name, or `--` before the arguments.
 
+    An argument is plain text if its parameter accepts that, and otherwise JSON. For an optional
+    parameter, `null` is None, and `'"null"'` is the text.
+
     For a custom machine, NAME is the whole command, or `-` to read it from stdin, and the answer
-    is printed as it is.
+    is printed as it is. Exit code 5 if the machine rejects the command.
     """
 
     async def run(client: Client) -> str | bytes:

@@ -58,7 +58,13 @@ def cluster() -> None:
     metavar="NAME",
     help="The shared log.  [default: that of --dir; else nats, or the only one installed]",
 )
-@click.option("--nodes", type=click.IntRange(0, 500), default=3, show_default=True)
+@click.option(
+    "--nodes",
+    type=click.IntRange(0, 500),
+    default=3,
+    show_default=True,
+    help="How many nodes to run.",
+)
 @click.option(
     "--dir",
     "directory",
@@ -92,7 +98,15 @@ def up(
     port: int,
     as_json: bool,
 ) -> None:
-    """Run the servers of a log and some nodes on this host, until SIGTERM or Ctrl-C."""
+    """Run the servers of a log and some nodes on this host, until SIGTERM or Ctrl-C.
+
+    With `--nodes 0`, it runs only the servers, and `log.toml` in --dir is a configuration for them.
+    --port shifts all ports. --json prints the events `server`, `node`, `ready` and `ended`.
+
+    PostgreSQL refuses to run as root, so root's servers run as `nobody`, who must be able to reach
+    the directory. Its password is in `primary/password` and in the configurations, which only their
+    owners can read. Nothing promotes the standby, and writes wait while it is down.
+    """
     from dengine_sm.cli._local_cluster import LocalCluster
 
     if nodes and hasattr(sys, "frozen"):  # `sys.executable` would run this program again
@@ -165,7 +179,7 @@ def check() -> None:
     "The URL of the new log, or the .toml file of any of its nodes.", "--to", is_required=True
 )
 @config_option()
-@machine_option("The class of a custom state machine, if SOURCE is a directory.")
+@machine_option("The class of an application or a custom state machine, if SOURCE is a directory.")
 @_bump_option
 @json_option
 def seed(
@@ -179,6 +193,13 @@ def seed(
 
     SOURCE is a data directory, a backup file, a snapshot of etcd or a .dsnap file; - is standard
     input.
+
+    It refuses a log that is in use, and the new log serves no node until the seed has finished. If
+    it is interrupted, repeat it. Then start the nodes with empty data directories.
+
+    A directory with the log `embedded` gives all its data; an application needs --machine for that.
+    Without it, or from the directory of a shared log's node, the seed takes the newest snapshot,
+    and a warning names the later entries.
     """
     from dengine_sm._admin.restore import seed_log, with_bumped_revision
     from dengine_sm._history.shared_log import unopened_log

@@ -88,8 +88,12 @@ def _problems_of_start(file: Path | None) -> Iterator[str]:
 def config_show(file: Path | None, show_secrets: bool, as_json: bool) -> None:
     """Print the whole configuration in effect, defaults included, as TOML.
 
-    Secrets are printed as <hidden>. A node refuses such a file until they are filled in, or set in
-    the environment.
+    Secrets are printed as <hidden>, also in JSON. A node and `config check` refuse such a file
+    until you fill them in, or set the variables that a comment at its top names.
+
+    The secrets are `root_token`, credentials in URLs, options that a plugin declares with
+    `repr=False`, and options whose names end in password, passwd, passphrase, secret, token or dsn.
+    An option is also hidden if its plugin does not declare it, or is not installed.
     """
     from dengine_sm.config import hidden_in, load_config, sections_to_toml
 

@@ -61,6 +61,15 @@ def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -
 
     Prints the address to open in a browser. The address has a secret token: anyone on this
     computer who knows it can read the data.
+
+    Each start has a new token. The page follows the service through failovers and restarts, and
+    never runs the service's node, a deploy or a command. For a URL that no process on this host has
+    open, it starts a temporary node and shows only the cluster. Latency, disk space and a failed
+    deploy are known only on each node's host.
+
+    The page shows the last 50 commands since the node started, and truncates values after 500
+    characters. It warns if the disk has less than 200 MiB plus two snapshots free, or the backup
+    lags by more than 10 s. On a server with users, browsing the state needs the role root.
     """
     if not is_loopback(listen):
         raise ConfigError(

@@ -25,7 +25,11 @@ from dengine_sm.errors import ConfigError
 )
 @click.argument("file", type=OutputFile(dir_okay=False), metavar="FILE.sqlite")
 @moment_option("--at", "Export an earlier state.")
-@click.option("--reveal-secrets", is_flag=True, help="Write each secret in place of its mask.")
+@click.option(
+    "--reveal-secrets",
+    is_flag=True,
+    help="Write the values of Secret and SecretStr fields, unmasked.",
+)
 @past_options
 @json_option
 def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_json: bool) -> None:
@@ -34,6 +38,27 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     Each field of an application becomes a table, with a column for each field of its records; its
     code is not needed. A key-value store becomes the table `keys`. An earlier export in FILE is
     replaced when the new one is complete.
+
+    A Table, dict or list has a row for each item, with the column `key`; in a list, that is the
+    index. A set has a row for each item, and any other field has one row. A union such as `Order |
+    None` is in the column `value`. A column of mixed types has no declared type, and a record of
+    over 2,000 fields is JSON. Tasks, timers and private attributes are left out. The table
+    `_export` has the machine, its version, the position and the time. The table `keys` has `key`,
+    `value` and `ttl_ms`; bytes are TEXT if they are UTF-8, and otherwise BLOB.
+
+    Tables and columns have the stored names, not aliases. If two names differ only in case, or a
+    field is named `key`, the second gets a number, as in `key_2`. A table whose name begins with
+    `sqlite_` gets a leading underscore. The command reports each such change.
+
+    Secrets are masked. That includes a custom subclass of SecretStr, and a text in a field whose
+    type is a custom subclass of str, or a URL class whose name does not end in Url. Only its owner
+    can read the file, and it replaces no file except an earlier export. On a server, it needs the
+    role root.
+
+    TMPDIR needs room for three times a backup, and the directory of FILE for twice the file. Memory
+    is bounded, except that a key-value store's log after the snapshot is replayed in memory. It
+    refuses a custom state machine, and a position at which a conversion is running; `dump
+    --machine` reads the latter.
     """
     from dengine_sm.cli._sql import write_database
 

@@ -69,8 +69,8 @@ class _Filters:
     "dengine-sm history --field orders --key 7",
     "dengine-sm history --command cancel --since '2h ago' --limit 0 --json",
 )
-@moment_option("--since", "List the commits from this moment on.")
-@moment_option("--until", "List the commits up to this moment.")
+@moment_option("--since", "List the commits from this point on.")
+@moment_option("--until", "List the commits up to this point.")
 @click.option(
     "--command",
     "commands",
@@ -93,7 +93,7 @@ class _Filters:
     metavar="N",
     help="List the newest N commits that match; 0 for all.",
 )
-@click.option("--all", "has_upkeep", is_flag=True, help="Also list the node's own upkeep.")
+@click.option("--all", "has_upkeep", is_flag=True, help="Also list the node's own maintenance.")
 @past_options
 @json_option
 def history(
@@ -102,6 +102,23 @@ def history(
     """List the commits in the retained history, oldest first; needs the role root.
 
     It needs no application code, and masks secrets. To undo a commit, use the position before it.
+
+    --since and --until include both ends. The column ROWS counts the items and single values that
+    differ after the commit. --field takes the stored name of a field, and shows up to 20 changes of
+    each call. --all adds the reports of tasks, sessions and background conversions. --json has
+    `position_before` and the changed rows; it escapes unprintable characters, and does not truncate
+    values. TMPDIR needs room for a copy of the state.
+
+    For a key-value store, it shows the proposed commands without their values or outcomes. For a
+    custom machine, it shows each command as text with escapes, and marks a retry in a session. Its
+    JSON has `command`, `encoding` (`text` or `escaped`), and `session` with `id`, `sequence` and
+    `entry`. The command ran if `entry` is `first`.
+
+    Besides declared secrets, it masks each parameter, field or dict entry with a name such as
+    `password`, `token` or `api_key`. If a command has such a name but no such parameter, it masks
+    all arguments. In a URL, it masks the password, a user without a password, and parameters such
+    as `sig=`. In a custom machine's command, it masks a JSON string whose name ends in such a word,
+    and everything after any other such word.
     """
     filters, zone = _Filters(**chosen), (since or until or Moment()).zone
     with read_range(ask, _before(since), until) as (log_range, scratch):

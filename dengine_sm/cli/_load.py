@@ -99,11 +99,24 @@ def load(
 ) -> None:
     """Load a file of puts and deletes.
 
-    The file has one JSON object per line, and is loaded in order; `-` is standard input. Progress
-    is stored under a key that is deleted at the end. After an interruption, run the same command
-    again to resume, through any node of a cluster. Invalid lines are reported and skipped, with
-    exit code 1.
-    """
+    The file has one JSON object per line, and is loaded in order; `-` is standard input.
+
+    \b
+    {"op": "put", "key": "a", "value": "1", "ttl_ms": 60000}
+    {"op": "delete", "key": "a"}
+
+    Encode bytes that are not UTF-8 as base64, and add `"key_base64": true` or `"value_base64":
+    true`. The file is UTF-8, UTF-16 or UTF-32, and may be compressed with gzip.
+
+    After an interruption, run the same command again to resume. Each batch stores the progress in
+    the key `dengine-sm/load/SHA256-OF-THE-FILE`, which is deleted at the end. So you can resume
+    through any node, from any host, and after a restore. On a server with users, that needs the
+    role `write:dengine-sm/load/`.
+
+    Invalid lines are reported and skipped, with exit code 1. They include a put without a value, a
+    line in another encoding, and a line larger than the node's `max_request_bytes`. The dump of an
+    application is refused with exit code 2; copy one with `backup` and `restore`.
+    """  # noqa: D301 - click needs a real \b
     with suppress(StorageError):  # loading reports it
         if any(_OF_APPLICATION.match(text) for _, text in _read_lines(file, 0, 1)):
             raise click.UsageError(
@@ -300,6 +313,14 @@ def dump(prefix: bytes, at: Moment | None, machine: str | None, ask: Ask) -> Non
     backed up for this. Of an application, there is a line for each item of each field, which `load`
     does not read. With PREFIX, only keys or fields that begin with it. --target may also be a
     snapshot of etcd.
+
+    It does not work for a custom state machine. The `key` of a list item is its index, and the
+    items of a set have none. Models are printed without their serializers or computed fields. To
+    read integers of over 4,300 digits, Python needs `sys.set_int_max_str_digits(0)`.
+
+    A running node converts an application's values itself, and needs room for the dump in its data
+    directory. Without a node, or with --at or --machine, the command converts them, and TMPDIR
+    needs room for three times a backup. If it fails midway, the exit code is not 0.
     """
     cls, text = None if machine is None else import_machine(machine), os.fsdecode(prefix)
     source = click.get_current_context().get_parameter_source("target")

@@ -30,8 +30,26 @@ from dengine_sm.snapshots import PublishedSnapshot
 def move(text: str, target: Target, machine: str | None, as_json: bool) -> None:
     """Move the data of a directory to the URL of a shared log, or back.
 
-    Stop all processes that use SOURCE first. The target must have no data. The result is verified,
-    and nothing is deleted. If the move is interrupted, repeat it.
+    Stop all processes that use SOURCE first. The command refuses a source that is in use, and a
+    target that has data. It reads the result back to verify it, and deletes nothing. If the move is
+    interrupted, repeat it.
+
+    The whole state moves, with timers, tasks, sessions and idempotency keys. The retention of the
+    history does not move; the service sets it again when it connects.
+
+    After a move to a URL, the history stays in the directory, where `history` reads it. The
+    directory gets the file MOVED, so no node can start there, and a new read-only connection needs
+    `at=`. To return to it and give up the writes since the move, delete that file.
+
+    A move to a directory takes the retained history along, and the directory has the file MOVED
+    until the move has finished. The old log is sealed: its nodes stop, and it never serves again.
+    `history`, `dump`, `restore` and `move` still read it. To return to a URL, move the directory to
+    a new log. To copy a log and leave it open, use `restore`; to start a log from a backup, use
+    `cluster seed`.
+
+    A continuous backup stays as it is, so a directory that `move` fills needs a new backup target.
+    A service that starts on the URL before the move begins needs `create=False`, or it starts an
+    empty log.
 
     With single quotes, dengine-sm reads the variable itself, so that other users do not see its
     password in the list of processes.

@@ -58,8 +58,12 @@ _SHOWN_PROBLEMS = 20
 def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
     """Say what deploying a Machine class would do, and change nothing.
 
-    Every row that a converter or a new index concerns is checked. Given a .toml file, it also
-    checks the limits and the retention there. Exit code 1 if the deploy would fail.
+    It lists the changes of the schema and of schedules, and checks every row that a converter or a
+    new index concerns. Given a .toml file, it also checks the limits and the retention there. Exit
+    code 1 if the deploy would fail.
+
+    --json prints `can_deploy`, `can_roll_back`, `changes`, `waiting`, `warnings`, `newer_data` and
+    up to 1,000 `problems`. TMPDIR needs room for up to three copies of the state.
     """
     from dengine_sm.application import Machine
     from dengine_sm.application._internal import Change, Limits

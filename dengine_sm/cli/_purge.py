@@ -1,4 +1,4 @@
-"""`purge`: erase the history of a running node."""
+"""`purge`: erase the history of a node."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ _NO_LIMIT_S = 10**8
 @click.confirmation_option(
     prompt="All history is erased, so no earlier change can be undone. Go on?"
 )
-@node_options(Use.WRITE)
+@node_options(
+    Use.WRITE, timeout_help="How long to wait, such as 10m. By default, a purge has no limit."
+)
 @visitor_option()
 @json_option
 def purge(ask: Ask, as_json: bool) -> None:
@@ -44,8 +46,10 @@ def purge(ask: Ask, as_json: bool) -> None:
     the continuous backup, and fails if that is out of reach. Backup files, stopped nodes and blocks
     that the disk has not overwritten are out of its reach; it lists such places when it is done.
 
-    The node serves meanwhile. It needs room for two snapshots and a second copy of the state, and
-    there is no --timeout unless you give one. If the purge is interrupted, repeat it.
+    The node may be running or stopped, and a running node serves meanwhile. It needs room for two
+    snapshots and a second copy of the state. If the purge is interrupted, repeat it.
+
+    On a server, it needs the role root.
     """
     from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
     from dengine_sm.client._client import call_service

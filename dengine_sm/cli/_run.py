@@ -88,7 +88,8 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
     "--listen",
     "--listen-client-urls",
     metavar="HOST:PORT",
-    help="Overrides [server] listen. One address; port 0 takes a free one.",
+    help="Overrides [server] listen. One address: 0.0.0.0 stands for all IPv4 interfaces, and "
+    "port 0 takes a free port.",
 )
 @click.option(
     "--advertise-client-urls",
@@ -115,14 +116,14 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
     type=click.Choice([*LEVELS, "warn"], case_sensitive=False),
     default="info",
     show_default=True,
-    help="Log less.",
+    help="The lowest level that is logged.",
 )
 @click.option(
     "--log-format",
     type=click.Choice(["text", "json"], case_sensitive=False),
     default="text",
     show_default=True,
-    help="Of the lines on standard error.",
+    help="The format of the log on standard error.",
 )
 @json_option
 def run(
@@ -141,6 +142,10 @@ def run(
 
     Prints a line that begins with `ready` once it serves, and stops at SIGTERM or Ctrl-C. Tells
     systemd the same, in a unit with `Type=notify`.
+
+    It accepts the flags of a single etcd node, and takes --data-dir for --target. It refuses flags
+    for peers, such as --initial-cluster. Unlike etcd, a node that other hosts can reach needs TLS
+    and authentication, or [server] allow_insecure.
     """
     set_up_logging(log_level, log_format)
     if target.kind is not Kind.CONFIG:  # the options below may complete a configuration
@@ -234,6 +239,9 @@ def recover(target: Target, source: str | None, machine: str | None, as_json: bo
     Without --from, show the last entry that each source reaches, and change nothing. With it,
     start a new log after that entry. The old log, snapshots and state are moved to
     `before-recovery-...` in the data directory.
+
+    The node must be stopped, and have the log `embedded`. TMPDIR needs room for the state. If root
+    runs the command, the new files get the owner of the data directory.
     """
     from dengine_sm._admin.recover import go_on, survey
 

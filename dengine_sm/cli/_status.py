@@ -15,7 +15,17 @@ from dengine_sm.cli._target import Use, json_option
 @node_options(Use.READ)
 @json_option
 def status(ask: Ask, as_json: bool) -> None:
-    """Describe a node; of a shared log, also its live nodes; of a stopped node, its data."""
+    """Describe a node; of a shared log, also its live nodes; of a stopped node, its data.
+
+    For a URL, `shared_log.nodes` lists the live nodes. If the command reads the log without a node,
+    `snapshot` is the newest published one, and `state_bytes` is an estimate of the state in memory.
+    For a stopped directory or a backup, it prints only the fields about the data, and `running`.
+
+    A node on a URL is named after its host, with a random suffix: `web-1/3fa9c1`, or
+    `web-1/script-3fa9c1` for a client. `history.position` and `history.since` say where the history
+    begins. `shared_log.divergence` reports replicas that differ, and `replay_difference` a replay
+    that gave another answer.
+    """
     found = ask(lambda client: client.status()) if ask.target.kind is Kind.SERVERS else _status(ask)
     machine = found["machine"] or {}
     if "building" in machine and not as_json:

@@ -23,18 +23,24 @@ _IDS_PER_COMMIT = 500
 
 @main.group(epilog=example("dengine-sm tasks list --target ./data --json"))
 def tasks() -> None:
-    """List, retry and cancel the tasks of an application; needs the role root."""
+    """List, retry and cancel the tasks of an application; needs the role root.
+
+    If one of the given IDs is wrong, `retry` and `cancel` change nothing.
+    """
 
 
 @main.group(epilog=example("dengine-sm timers list --target ./data --json"))
 def timers() -> None:
-    """List, retry and cancel the timers of an application; needs the role root."""
+    """List, retry and cancel the timers of an application; needs the role root.
+
+    If one of the given IDs is wrong, `retry` and `cancel` change nothing.
+    """
 
 
 def _add_list(group: click.Group, summary: str, *columns: str) -> None:
     @command(f"dengine-sm {group.name} list --json", group=group, name="list", help=summary)
     @node_options(Use.READ)
-    @visitor_option()
+    @visitor_option(needed_by="A Machine needs it only to show arguments.")
     @json_option
     def list_jobs(as_json: bool, ask: Ask) -> None:
         kind = str(group.name)
@@ -66,7 +72,11 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
 
     @command(f"dengine-sm {kind} {action} {sample}", group=group, name=action, help=summary)
     @click.argument("ids", metavar="[ID]...", nargs=-1)
-    @click.option("--failed", is_flag=True, help=f"In place of IDs: all {kind} in that state.")
+    @click.option(
+        "--failed",
+        is_flag=True,
+        help=f"In place of IDs: all {kind} in that state, {_IDS_PER_COMMIT} per commit.",
+    )
     @node_options(Use.WRITE)
     @json_option
     def change_jobs(ids: tuple[str, ...], failed: bool, as_json: bool, ask: Ask) -> None:
@@ -103,11 +113,26 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
             click.get_current_context().exit(_exit_codes.NEGATIVE)
 
 
-_add_list(tasks, "List the tasks that have not succeeded.", "failures", "error")
-_add_change(tasks, "retry", "retried", "Attempt failing, failed or parked tasks now.", _TASK_ID)
+_LISTS = """With --json, each argument is JSON text of at most 500 characters. Without a running
+node, the arguments are shown only with --machine."""
+_TASKS = f"""List the tasks that have not succeeded.
+
+Prints the id, state, next attempt, call, number of failures and last error of each. {_LISTS}"""
+_TIMERS = f"""List the timers, with those of periodic commands.
+
+Prints the id, state, due time, call, schedule, number of failures and last error of each. The
+state is pending, failed, parked, or waiting for code. {_LISTS}"""
+_RETRY_TASKS = """Attempt failing, failed or parked tasks now.
+
+The count of failures stays, so a task at its limit gets one more attempt."""
+_RETRY_TIMERS = """Run failed or parked timers now.
+
+--failed skips the timers that the code cannot run, says why, and then exits with code 1.
+`timers list --json` has the same reason in `cannot_retry`."""
+
+_add_list(tasks, _TASKS, "failures", "error")
+_add_change(tasks, "retry", "retried", _RETRY_TASKS, _TASK_ID)
 _add_change(tasks, "cancel", "cancelled", "Delete tasks; one that is running runs on.", _TASK_ID)
-_add_list(
-    timers, "List the timers, with those of periodic commands.", "schedule", "failures", "error"
-)
-_add_change(timers, "retry", "retried", "Run failed or parked timers now.", "--failed")
+_add_list(timers, _TIMERS, "schedule", "failures", "error")
+_add_change(timers, "retry", "retried", _RETRY_TIMERS, "--failed")
 _add_change(timers, "cancel", "cancelled", "Delete one-off timers, or dismiss failures.", "17 18")

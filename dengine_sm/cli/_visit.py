@@ -1,6 +1,11 @@
 """Finds the running node of a directory or a log, or else answers without one.
 
 An excerpt of the state answers the small questions on a `Machine`; a temporary node, all others.
+
+The excerpt is filtered from the newest snapshot and the log after it. A snapshot that is not on
+disk is downloaded to TMPDIR. A backup file is read whole, as is the backup that `plan` takes from a
+server. A plan that builds or removes an index, converts values or drops a field then loads the
+whole state, if it needs a row that the excerpt omits.
 """
 
 from __future__ import annotations

@@ -92,9 +92,11 @@ def lock(
 ) -> None:
     """Run a command while holding a lock.
 
-    Waits for the lock first. The command has the fencing token in DENGINE_SM_LOCK_TOKEN. When the
-    lock is lost, it is terminated with all that it has started. Its exit code is returned. Without
-    COMMAND, the lock is held until Ctrl-C.
+    Waits for the lock first. The command has the fencing token in DENGINE_SM_LOCK_TOKEN. Its exit
+    code is returned. Without COMMAND, the lock is held until Ctrl-C.
+
+    When the lock is lost, the command and its descendants get SIGTERM, and SIGKILL 5 s later. If
+    dengine-sm itself is killed with SIGKILL, on Linux only the command gets SIGTERM.
     """
 
     async def hold(client: Client) -> int:
