@@ -72,12 +72,15 @@ def _no_certificate(profile: object) -> None:
 @keeps_defaults
 @attrs.frozen
 class NodeSection:
-    """`[node]`: the node itself."""
+    """`[node]`: the name and the data directory of the node."""
 
     name: str = attrs.field(default=defaults.NODE_NAME, validator=min_len(1))
-    """Shown in messages and in `status`."""
+    """The name of the node in messages and in `status`."""
     data_dir: Path = attrs.field(default=defaults.DATA_DIR, metadata={"parse": _data_dir})
-    """Holds log, state and snapshots; a relative path starts at the working directory."""
+    """The directory of the log, the state and the snapshots.
+
+    A relative path starts at the working directory.
+    """
     require_data: bool = False
     """Refuse to start in an empty `data_dir`, so that an unmounted volume is noticed."""
     run_tasks: bool = True
@@ -92,29 +95,39 @@ class NodeSection:
 @keeps_defaults
 @attrs.frozen
 class StateMachineSection:
-    """`[state_machine]`: which backend."""
+    """`[state_machine]`: the backend that the node runs."""
 
     backend: str = defaults.BACKEND
-    """Name of an installed backend; `dengine-sm backends` lists them."""
+    """The name of an installed backend; `dengine-sm backends` lists them."""
     options: dict[str, Any] = attrs.field(factory=dict, repr=_names_only)
-    """The backend's own options; with `storage`, those of that one."""
+    """The options of the backend. If `storage` is set, they are the options of that backend."""
     storage: str = ""
-    """If `backend` names a `Machine`: the backend that stores its state."""
+    """The backend that stores the state, if `backend` names a `Machine`."""
 
 
 @keeps_defaults
 @attrs.frozen
 class LogSection:
-    """`[log]`: which commit log."""
+    """`[log]`: the commit log, which is in `data_dir` unless `url` names a shared log."""
 
     engine: str = "embedded"
-    """Name of an installed commit log; `dengine-sm backends` lists them."""
+    """The name of an installed commit log; `dengine-sm backends` lists them.
+
+    For a shared log, such as `postgres`, `etcd` or `nats`, set `url` instead.
+    """
     options: dict[str, Any] = attrs.field(factory=dict, repr=_names_only)
-    """The log's own options."""
+    """The options of the log, which add to those in `url`. Use the same values on all nodes."""
     url: str = attrs.field(default="", repr=False)
-    """Of a shared log, in place of `engine`; without `[node] data_dir`, the node uses a cache."""
+    """The URL of a shared log, such as `postgresql://app@db/shop`. It replaces `engine`.
+
+    Without `[node] data_dir`, the node then keeps its files in a cache, and its default name is the
+    host name.
+    """
     create: bool = True
-    """False refuses to start if the shared log does not exist, so that a wrong URL is noticed."""
+    """Create the shared log if it does not exist.
+
+    With `false`, the node refuses to start instead, so that a wrong URL is noticed.
+    """
 
 
 @retired(
@@ -132,7 +145,11 @@ class SnapshotSection:
     """`[snapshot]`: when to take snapshots."""
 
     min_log_bytes: int = attrs.field(default=64 << 20, validator=ge(1))
-    """A snapshot is due when the log since the last one exceeds this, and that one's size."""
+    """A snapshot is due when the log has grown by more than this since the last snapshot.
+
+    The log must also have grown by more than the size of that snapshot. For a custom state machine,
+    a snapshot can also become due by time.
+    """
 
 
 def _limit(value: object, field: Any) -> Any:
@@ -153,12 +170,29 @@ _LIMIT: Any = {**_WITH_UNIT, "validator": ge(0)}
 
 @attrs.frozen
 class HistorySection:
-    """`[history]`: how far back snapshots and log reach; without a limit, two snapshots."""
+    """`[history]`: how far back the snapshots and the log reach.
+
+    The node always keeps two snapshots, and without either limit only those. It deletes history
+    when it takes a snapshot, so the history may reach back further than a limit. In a cluster,
+    `max_bytes` is an estimate, and a full store drops the history first.
+
+    `run` and `Node` follow only their configuration. Under `connect`, a section with both limits at
+    0, as `config show` writes it, keeps the stored retention and logs a warning.
+
+    Note:
+        `connect(history=HistorySection())` returns to the default, and
+        `HistorySection(max_age_s=0)` ends a stored retention in a configuration. There, a lone
+        `max_bytes=0`, or a 0 that `attrs.evolve` puts in, cannot be told from the default, and may
+        keep that retention.
+    """
 
     max_age_s: float = attrs.field(default=defaults.NO_AGE, **_LIMIT)
-    """Keep the history so long, such as `30d` or a `timedelta`, unless it exceeds `max_bytes`."""
+    """Keep the history for this long, such as `30d`, unless it exceeds `max_bytes`.
+
+    In Python, it may also be a `timedelta`.
+    """
     max_bytes: int = attrs.field(default=0, **_LIMIT)
-    """Keep so much of snapshots and log, such as `10GB`, unless it is older than `max_age_s`."""
+    """Keep this much of the history, such as `10GB`, unless it is older than `max_age_s`."""
 
     def __getstate__(self) -> dict[str, object]:
         """Mark the limits that were not given."""
@@ -206,13 +240,34 @@ class BackupSection:
     """`[backup]`: the continuous backup of the log `embedded`."""
 
     target: str = attrs.field(default="", repr=False, converter=_target)
-    """A directory, or a URL such as `s3://bucket/shop`. It is remembered until it is `off`."""
+    """A directory, or a URL such as `s3://bucket/shop`.
+
+    The data directory remembers its target, so an empty value continues that backup. The value
+    `off` ends it.
+
+    A secret in the URL is not remembered, so a process without this key then keeps the log and
+    reports an error. Among running processes, a new target takes effect with the first command of
+    the process that has it. Setting it beside a shared log, server addresses or `readonly=True`
+    raises `ConfigError`.
+    """
     max_pending_bytes: int = attrs.field(default=4 << 30, validator=ge(0))
-    """In an outage, keep up to so much more of the log; beyond that, the backup gets a gap."""
+    """How much more of the log the node keeps while the target is unreachable.
+
+    Beyond that, the backup gets a gap.
+    """
     interval_s: float = attrs.field(default=0.8, validator=_interval, **_WITH_UNIT)
-    """The time between two shipments, such as `5s`; a lost disk loses about so much."""
+    """The time between two uploads, from `10ms` to `1h`.
+
+    A longer interval makes fewer requests, but a lost disk loses the commits of about that time.
+    """
     auto_restore: bool = attrs.field(default=False, validator=instance_of(bool))
-    """Restore an empty directory and take the backup over; accept no writes once it is lost."""
+    """Restore an empty `data_dir` from `target`, and become the writer of that backup.
+
+    This is for a container without a persistent disk. A node that has lost its backup to another
+    node accepts no writes.
+
+    It needs a `target` and the log `embedded`. The directory does not remember this key.
+    """
 
     @property
     def is_off(self) -> bool:
@@ -271,29 +326,50 @@ class ServerSection:
     """`[server]`: the network service."""
 
     enabled: bool = True
-    """False runs the node without a network service."""
+    """Serve clients over the network. With `false`, the node opens no port."""
     listen: str = attrs.field(default="127.0.0.1:9081", validator=host_and_port, metadata=_LISTEN)
-    """`HOST:PORT`; port 0 takes any free port."""
+    """The address to listen on, as `HOST:PORT`. Port 0 takes any free port."""
     advertise: str = attrs.field(default="", validator=optional_host_and_port, metadata=_ADDRESS)
-    """`HOST:PORT` that d-engine's clients are told; empty: found out from `listen`."""
+    """The `HOST:PORT` to advertise to clients if it is not `listen`, such as a service name."""
     max_request_bytes: int = attrs.field(default=4 << 20, validator=ge(1024))
-    """Largest request. Each keeps the others waiting, in proportion to its size."""
+    """The largest request, also over HTTP, and so the largest value that clients can write.
+
+    Large values block the event loop and share the disk with small ones, so raise it only for
+    clients that you trust.
+    """
     max_answer_bytes: int = attrs.field(default=20 << 20, validator=ge(1024))
-    """Largest answer to a read, not to a command; a scan is cut at a fifth of it."""
+    """The largest answer to a read. A scan is truncated at a fifth of it.
+
+    It limits reads of keys, queries of a custom state machine, and queries of a `Machine` over
+    HTTP. It does not limit a dump, or a query of a `Machine` from `Client` or the command line. For
+    etcd clients, see `max_range_bytes`.
+
+    The answer to a command has no limit, because the command is committed by then. But a batch runs
+    in parts of 1024 commands, and stops once their answers exceed this size.
+    """
     tls_cert: str = attrs.field(default="", metadata=_FILE)
-    """File with the certificate that clients see; switches TLS on, together with `tls_key`."""
+    """The file with the server's certificate. Together with `tls_key`, it enables TLS."""
     tls_key: str = attrs.field(default="", metadata=_FILE)
-    """File with the certificate's key."""
+    """The file with the private key of that certificate."""
     tls_client_ca: str = attrs.field(default="", metadata=_FILE)
-    """File with the authority whose certificates clients must have."""
+    """The file with the CA bundle that verifies client certificates. It enables mTLS."""
     root_token: str = attrs.field(default="", repr=False, converter=inputs.token)
-    """Clients must log in if it is set, and may do everything with it, such as adding users."""
+    """A token of at least 20 characters that has full access, for example to add users.
+
+    If it is set, all clients must authenticate.
+
+    That holds even after `etcdctl auth disable`. Each node has its own root token, but the values
+    may be equal.
+    """
     allow_insecure: bool = False
-    """Let other machines connect without TLS or without login."""
+    """Let other hosts connect without TLS or without authentication."""
     quota_bytes: int = attrs.field(default=0, validator=ge(0))
-    """Size of the stored data above which writes that add data are refused; 0 is no quota."""
+    """Refuse writes that add data once the stored data exceeds this size; 0 is no quota."""
     max_range_bytes: int = attrs.field(default=1 << 30, validator=[ge(1024), lt(1 << 31)])
-    """Largest answer to an etcd client that reads keys, if more than `max_answer_bytes`."""
+    """The largest size of keys and values in a response to an etcd client; less than 2 GiB.
+
+    The larger of this and `max_answer_bytes` applies.
+    """
 
     def __attrs_post_init__(self) -> None:
         """Refuse settings that do not go together.
@@ -330,7 +406,12 @@ def is_loopback(address: str) -> bool:
 @keeps_defaults
 @attrs.frozen
 class NodeConfig:
-    """Everything a node can be told; `NodeConfig()` is a working default."""
+    """All settings of a node; `NodeConfig()` is a working default.
+
+    Setting a key to its default value differs from omitting it. A default is a plain `str`, `int`,
+    `float` or `Path`, and still counts as omitted after `attrs.evolve`, `attrs.asdict`, or a copy
+    or pickle of its section.
+    """
 
     node: NodeSection = NodeSection()
     state_machine: StateMachineSection = attrs.field(factory=StateMachineSection)

@@ -2,6 +2,24 @@
 
 The configuration, the command line and the client all parse with these functions. Each returns the
 clean form, or raises a `ValueError` that names the cause.
+
+The manual teaches one spelling of each value. These are accepted too:
+
+    size        4096, 64MB (powers of 1000), 64MiB or 64Mi (powers of 1024); from k to T
+    duration    500ms, 1h30m, 1.5h, 1,5h, 2 hrs, 1 hour and 30 minutes, an hour, 1:30:00, PT1H30M
+    boolean     true, yes, on, 1; false, no, off, 0
+    address     HOST:PORT, also after http:// or https://; that of `listen` must match `tls_cert`
+    list        for `servers` and `monitoring`: a list, or one string with commas
+    token       the node and `Client` ignore surrounding spaces, quotes and line ends
+    password    `user add` and the login ignore a byte-order mark and a line end
+    variable    quotes around its value and a line end after it are removed
+    file        UTF-8, UTF-16 or UTF-32, with or without a byte-order mark
+
+Units other than `M`, booleans, schemes and choices such as `compression` ignore letter case. So do
+`backend`, `storage` and `engine`, unless two installed names differ only in case.
+
+A duration with two meanings is refused: `1 month` and `1y` vary in length, `1:30` may be hours or
+minutes, and `1,500s` may be 1500 or 1.5 seconds.
 """
 
 from __future__ import annotations

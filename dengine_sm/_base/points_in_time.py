@@ -1,4 +1,14 @@
-"""Dates and times as people type them, and the points in a log's history that they name."""
+"""Dates and times as people type them, and the points in a log's history that they name.
+
+    date            2030-01-31, 2030/1/31, 31.01.2030, 01/31/2030, 31 Jan 2030, January 31, 2030
+    time of day     14:05, 14:05:30.25, 2:05 PM, 2pm
+    zone            after a date and a time: Z, UTC, +01:00, UTC+1, Europe/Berlin
+    point in time   a log index such as 1234, a date and time, now, 1.5 weeks ago, yesterday,
+                    yesterday 14:05, or 14:05 for today
+
+A text with two meanings is refused. `01/02/2030` may be in January or February. A change of the
+clocks repeats or skips a time such as `2030-10-27 02:30 Europe/Berlin`, so that needs an offset.
+"""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ class FileLogOptions:
     """`[log.options]` of the log `embedded`."""
 
     segment_bytes: int = attrs.field(default=SEGMENT_BYTES, validator=attrs.validators.ge(4096))
-    """Size at which a file is complete and the next one begins; purging deletes whole files."""
+    """The size of a log segment. The node deletes whole segments before its oldest snapshot."""
 
 
 class FileLog:
