@@ -2,8 +2,14 @@
 
     snapshots/<term>-<index>/    what the machine wrote, and a file SNAPSHOT with its metadata
 
-SNAPSHOT also holds the node's session table, if there is one. The machine's files and their
-checksum are therefore the same with and without it.
+SNAPSHOT is CBOR and a CRC-32. Version 1 begins with a text, and any later one with its number:
+
+    [machine format, term, index, SHA-256]
+    [2, machine format, term, index, SHA-256, session table]      release 0.3.0 refuses it
+
+The SHA-256 covers the files that the state machine wrote; files that are added later are ignored.
+Version 2 is written only if the node has a session table. The machine's files and their checksum
+are the same with and without it.
 
 `send_files` and `receive_files` carry one to another node, or into a backup, as a tar archive.
 """

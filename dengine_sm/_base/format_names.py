@@ -3,6 +3,15 @@
 Stored data records nothing else about its machine, so tools that run without the code ask
 `kind_of`. A custom machine whose `snapshot_format` looks built-in is stored with a prefix, so that
 they cannot mistake it. Only this module knows the built-in names.
+
+    kv/3                every key-value backend: `rows.cbor`, blocks of rows in key order
+    machine NAME/2      a `Machine` on any backend: `rows.cbor`; its log holds effects
+    machine NAME/1      a `Machine` of the second 0.1 preview: `machine.cbor`; its log holds calls
+    custom machine: X   since 0.6.0, a custom format X that begins with `kv/` or `machine `
+
+Any other name is the `snapshot_format` of a custom machine. A format also fixes the result of a
+replay: which commands are rejected and, for `machine NAME/1`, the order of containers and the seed
+of `self.random`. A change of these needs a new version.
 """
 
 from __future__ import annotations

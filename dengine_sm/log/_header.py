@@ -3,6 +3,11 @@
 It is a `state` record, which earlier releases ignore. The first one after the newest published
 snapshot counts, so the log's order decides between nodes that start together. Nodes repeat it
 after each mark, because the records before a snapshot get trimmed.
+
+    name     the snapshot format up to its slash, such as `machine Shop` or `kv`; for a custom
+             machine without a format, `class NAME`
+    place    a setting such as `search_path=staging`, or empty
+    origin   what began the log: `node`, `seed`, or `earlier` for a release without headers
 """
 
 from __future__ import annotations

@@ -13,11 +13,33 @@
               CBOR [node, "awaits" or "offers", index]: the state before a version entry
               CBOR ["", "header", [name, place, origin]]: see `_header.py`
               CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
+              CBOR [node, "extra", null]: the next mark is for a stop or a change of version
               CBOR [node, "duty", [format, activity]]: what a custom machine's host is doing
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
 by counting on from a `Position`.
+
+The rules of these records:
+
+    DSM3        Written only once a session was used; 0.3.0 refuses it. Before the first session, a
+                node asks with true, and each live node has to answer with false.
+    DSM5        Release 0.4.0 stops there.
+    DSM0        These four bytes seal a log whose data has moved. Nodes stop there, as at any
+                unknown version, and tools that read a log without a node take it as the end.
+    mark        The 9 bytes are a zero and the usual 8, since 0.6.0. Earlier releases read the same
+                number, and take a snapshot there. The second 0.1 preview wrote empty marks.
+    state       A release ignores the kinds that it does not know.
+    retention   The latest time counts, in nanoseconds. Each published snapshot repeats it.
+    version     The first one names the version at the beginning of the log.
+    offers      A new node has reached the entry. Unless old nodes publish a snapshot, the first
+                live node that offers its state continues.
+    skipped     For example, the node still writes the previous snapshot, or has failed to write
+                this one. The uploader then stops waiting for its checksum; it waits only if the
+                replicas are compared.
+    extra       The snapshot at that mark does not shorten the history.
+    duty        "serves", "saves" or "stops", since 0.6.0. A host repeats it after each mark, and
+                hosts save in the order of these records.
 """
 
 from __future__ import annotations

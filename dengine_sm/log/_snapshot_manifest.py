@@ -2,6 +2,13 @@
 
 The manifest names the retained snapshots, the newest first, and one only when all of it is stored.
 Until a seed publishes the first one, the manifest says that the log is being filled.
+
+The manifest is a CBOR array, with this item for each snapshot:
+
+    [log id, [checksum, format], position, origin, the store's reference to the blob]
+
+A snapshot with a session table has `true` as a sixth item, and the array then begins with
+`_WITH_SESSIONS`. While `move` or `cluster seed` fills a log, the manifest is `_FILLING`.
 """
 
 from __future__ import annotations

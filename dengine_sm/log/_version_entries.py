@@ -2,6 +2,9 @@
 
 It is a command with a reserved prefix, so every log and backup carries it, also a third party's.
 A client's command may have any bytes: one that begins with the prefix is stored escaped.
+
+    version entry     the prefix of 28 bytes, "version/1", CBOR [old, new]
+    escaped command   the prefix, "=", the command
 """
 
 from __future__ import annotations

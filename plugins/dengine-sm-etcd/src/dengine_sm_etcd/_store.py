@@ -8,6 +8,12 @@ Its keys, after the prefix:
     @manifest
     @members/NAME            under a lease
 
+The head is `etcd-log/1 IDENTITY CREATED`, in Unix seconds; a node refuses any other format. Numbers
+in keys are decimal with leading zeros, except SIZE, and KEY, which is the tag in 16 hex digits. A
+record is its kind in 1 byte (0 log, 1 mark, 2 state), the writer's Unix milliseconds in 8 bytes,
+big-endian, and SIZE bytes of data. The manifest names a blob as [id, pieces]. A member is JSON
+[name, address, position, elapsed milliseconds], and its lease lasts 3 s.
+
 An append names a page and not a position, so nodes conflict only when a page is full. Only live
 keys are needed, never their history, so any compaction is harmless.
 """

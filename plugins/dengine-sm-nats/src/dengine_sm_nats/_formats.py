@@ -1,4 +1,16 @@
-"""The format versions of the streams, which their metadata names."""
+"""The format versions of the streams, which their metadata names.
+
+`_store.py` lists the subjects. The manifest names a blob as [subject, first, last]. In a migrated
+stream, a message on `fence` ends `nats-log/1`, which a node migrates when it starts. Streams of the
+second 0.1 preview have no `FORMAT_KEY`, and are version 2.
+
+`CREATED_KEY` holds the log's identity: the time at which the stream was created, whose second is
+the term of all entries. Without that key, nodes use the creation time that the servers report.
+
+A node refuses any other format, a stream that holds only another program's subjects, a message that
+starts with `DSM` and a digit other than 2, 3 or 5, and a snapshot record of another shape. It skips
+any other stray message with a warning, because nodes of the second 0.1 preview skip it too.
+"""
 
 from __future__ import annotations
 
