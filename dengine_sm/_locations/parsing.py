@@ -1,6 +1,11 @@
 """Where the data is: the one parser for `connect`, the configuration and the command line.
 
 Parsing looks at the text and at the local file system. It creates nothing, and touches no network.
+
+A text that looks like the address of a database never becomes a new directory: `key=value` pairs, a
+JDBC URL, `HOST:PORT/NAME`, an unexpanded `$(NAME)`, or a URL that was made a `Path`. If a directory
+with data has such a name, or a literal name such as `~/data`, it opens with a warning. The operator
+should then stop the node and rename it.
 """
 
 from __future__ import annotations
