@@ -21,7 +21,7 @@ PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS)
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-kernel test-slow test-python bytecode test-all test-latest test-lowest docs bench mutants types lint format lock upgrade proto clean
+.PHONY: run test test-kernel test-slow test-python bytecode test-all test-latest test-lowest docs reference bench mutants types lint format lock upgrade proto clean
 
 # `make run BACKEND=lmdb` for another backend.
 run: $(INSTALLED)
@@ -31,7 +31,7 @@ run: $(INSTALLED)
 test: lint
 	$(PYTEST) -m 'not slow'
 
-# The fast tests of the kernel, which is the first tier of docs/explanation/architecture.md.
+# The fast tests of the kernel, which is the first tier of the packages in CONTRIBUTING.md.
 KERNEL_TESTS := $(addprefix tests/,backup base log node storage) $(wildcard tests/test_*.py)
 test-kernel: $(INSTALLED)
 	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)
@@ -87,6 +87,10 @@ test-lowest: $(UV)
 
 docs: $(INSTALLED)
 	$(BIN)/mkdocs build --strict
+
+# Rewrites the generated parts of docs/reference/ from the code; a test fails until that is done.
+reference: $(INSTALLED)
+	$(BIN)/python docs/generate.py
 
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks

@@ -76,8 +76,15 @@ def test_every_command_has_an_example_and_json(command: str) -> None:
     assert ("--json" in result.output) == (command not in ONE_FORM)
 
 
+def test_the_help_of_purge_shows_no_default_timeout() -> None:
+    purge, defrag = (" ".join(cli(one, "--help").output.split()) for one in ("purge", "defrag"))
+
+    assert "default: 10.0" not in purge
+    assert "default: 10.0" in defrag
+
+
 def test_help_and_documentation_list_every_exit_code() -> None:
-    page = (ROOT / "docs" / "reference" / "cli.md").read_text()
+    page = (ROOT / "docs" / "reference" / "commands.md").read_text()
     rows = re.findall(r"^\| (\d+) \|", page, re.MULTILINE)
     output = cli("--help").output
 

@@ -7,6 +7,7 @@ import importlib
 import inspect
 import json
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -23,10 +24,9 @@ PAGES += sorted(ROOT.glob("plugins/*/README.md"))
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
 KEEPS_DATA = {
     ROOT / "README.md": {"data"},
-    ROOT / "docs/index.md": {"data"},
-    ROOT / "docs/howto/export-to-sql.md": {"data"},
+    ROOT / "docs/operate/history.md": {"data"},
 }
-"""The front pages show that data outlasts a run, and the guide's shell commands export its data."""
+"""The README shows that data outlasts a run, and the guide's shell commands read its data."""
 TOOL_CACHES = {"__pycache__", ".hypothesis", ".pytest_cache"}
 BANNED_WORDS = {
     r"behind|go(es)? on from": "before or after; in a log, this reads in either direction",
@@ -40,7 +40,12 @@ BANNED_WORDS = {
     r"park(s|ed|ing)?": "quarantined",
     r"upkeep": "maintenance",
     r"bare instances?": "in-memory instance",
-    r"d706cf8|6286cdb|1602308|601bf51|117e0d6|f783c63": "its name in docs/howto/upgrade.md",
+    r"(?<!in )doubts?": "warning",
+    r"visitor nodes?": "temporary node",
+    r"hosting process(es)?": "primary worker",
+    r"shipments?": "upload",
+    r"twins?": "reference replica",
+    r"d706cf8|6286cdb|1602308|601bf51|117e0d6|f783c63": "its name in docs/compatibility.md",
 }
 PUBLIC_MODULES = [
     "dengine_sm.plugin_support",
@@ -65,7 +70,7 @@ def code_of(page: Path) -> str:
 
 def pages_with(pattern: str) -> list[Path]:
     """The tutorial has several files, and `test_tutorial.py` follows it."""
-    others = [page for page in PAGES if page != ROOT / "docs/tutorial.md"]
+    others = [page for page in PAGES if page != ROOT / "docs/applications/tutorial.md"]
     return [page for page in others if re.search(pattern, code_of(page), re.M)]
 
 
@@ -117,7 +122,7 @@ def test_an_example_runs(example: str, tmp_path: Path) -> None:
 def test_the_home_page_has_the_commands_of_the_readme() -> None:
     """`tests/test_install.py` runs the README's commands."""
     readme, home = (
-        re.findall(r"^```sh\n(pip install .*?)^```", (ROOT / page).read_text(), re.S | re.M)
+        re.findall(r"^```sh\n(pip install .*?)^```", (ROOT / page).read_text(), re.S | re.M)[:1]
         for page in ("README.md", "docs/index.md")
     )
 
@@ -133,9 +138,18 @@ def test_links_of_a_page_lead_somewhere(page: Path) -> None:
     assert missing == []
 
 
+def test_the_generated_reference_is_current() -> None:
+    generated = runpy.run_path(str(ROOT / "docs/generate.py"))["generated"]
+    pages = sorted(ROOT.glob("docs/reference/*.md"))
+
+    outdated = [page.name for page in pages if page.read_text() != generated(page)]
+
+    assert outdated == [], "run `make reference`"
+
+
 def prose_of(page: Path) -> str:
-    """Leave out code and link targets, where released names and messages keep their spelling."""
-    code_or_target = r"^```.*?^```|`[^`]*`|\]\([^)]*\)"
+    """Leave out code, generated text and link targets, where names keep their spelling."""
+    code_or_target = r"^<!-- generated: .*?^<!-- end -->|^```.*?^```|`[^`]*`|\]\([^)]*\)"
     return " ".join(re.sub(code_or_target, " ", page.read_text(), flags=re.S | re.M).split())
 
 
@@ -159,7 +173,7 @@ def exports_of(module_name: str) -> dict[str, object]:
     defined = [
         name
         for name, value in inspect.getmembers(module, inspect.isclass)
-        if value.__module__ == module_name and not name.startswith("_")
+        if (value.__module__, value.__name__) == (module_name, name) and not name.startswith("_")
     ]
     return {name: getattr(module, name) for name in vars(module).get("__all__", defined)}
 
