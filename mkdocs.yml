@@ -16,6 +16,7 @@ extra_css: [assets/manual.css]
 
 hooks: [docs/hooks.py]
 exclude_docs: |
+  /generate.py
   /hooks.py
   __pycache__/
 
@@ -57,79 +58,57 @@ plugins:
             signature_crossrefs: true
 
 nav:
-  - Overview: index.md
-  - Get started:
-      - howto/install.md
-      - tutorial.md
-      - howto/web-service.md
-      - howto/choose-an-interface.md
-      - howto/choose-a-backend.md
-      - howto/split-a-machine.md
-      - howto/test-an-application.md
-      - howto/deploy.md
-      - howto/old-and-new-code.md
-      - howto/go-to-production.md
-  - Call a server:
-      - howto/inspect-an-application.md
-      - howto/export-to-sql.md
-      - howto/use-the-client.md
-      - howto/exactly-once.md
-      - howto/key-value.md
-      - howto/use-etcd-clients.md
-  - Write a plugin:
-      - tutorial-backend.md
-      - howto/engine-on-a-server.md
-      - howto/custom-state-machine.md
-      - howto/change-a-state-machine.md
-      - howto/twenty-methods.md
-      - howto/prove-a-backend.md
-      - howto/write-a-log.md
-      - howto/write-a-backup-target.md
+  - Start: index.md
+  - Plugins:
+      - plugins/use-a-plugin.md
+      - plugins/write-an-engine.md
+      - plugins/write-a-state-machine.md
+      - plugins/twenty-methods.md
+      - plugins/test-a-plugin.md
+      - plugins/logs-and-backup-targets.md
+  - Applications:
+      - applications/tutorial.md
+      - applications/web-service.md
+      - applications/test-an-application.md
+      - applications/machine.md
+      - applications/values-and-tables.md
+      - applications/tasks.md
+      - applications/connect.md
+      - applications/deploy.md
+  - Server:
+      - server/key-value.md
+      - server/http-and-tls.md
   - Operate:
-      - howto/operate-a-node.md
-      - howto/back-up.md
-      - howto/observe.md
-      - howto/undo-a-mistake.md
-      - howto/one-off-fix.md
-      - howto/erase-data.md
-      - howto/read-the-history.md
-      - howto/serve-other-machines.md
-      - howto/choose-a-log.md
-      - howto/run-a-cluster.md
-      - howto/cluster-failures.md
-      - howto/upgrade.md
-      - howto/upgrade-from-d706cf8.md
-  - Concepts:
-      - explanation/architecture.md
-      - explanation/durability.md
-      - explanation/determinism.md
-      - explanation/cluster.md
+      - operate/operate.md
+      - operate/back-up.md
+      - operate/history.md
+      - operate/cluster.md
+  - Background:
+      - concepts.md
+      - guarantees.md
       - benchmarks.md
   - Reference:
-      - reference/machine.md
-      - reference/values.md
-      - reference/tables.md
-      - reference/tasks.md
-      - reference/connect.md
-      - reference/locations.md
-      - reference/config.md
-      - reference/cli.md
-      - reference/conformance.md
+      - reference/contract.md
       - reference/commands.md
+      - reference/configuration.md
+      - reference/locations.md
+      - reference/warnings.md
+      - reference/metrics.md
       - reference/formats.md
   - Python API:
       - api/index.md
-      - api/node.md
-      - api/application.md
-      - api/client.md
-      - api/kv.md
-      - api/engine.md
       - api/contract.md
+      - api/engine.md
       - api/plugins.md
       - api/log.md
       - api/conformance.md
+      - api/application.md
+      - api/client.md
+      - api/kv.md
+      - api/node.md
       - api/config.md
       - api/errors.md
   - Project:
+      - compatibility.md
       - repository/CHANGELOG.md
       - repository/CONTRIBUTING.md

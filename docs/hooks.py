@@ -18,14 +18,8 @@ from mkdocs.structure.files import File, Files
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?!\w+:)(?P<path>[^)#\s]+)", re.S | re.M)
-CLAUSE = re.compile(r"^    ([A-Z]+-\d+):", re.M)
-MODULES_FOR_USERS = {
-    "dengine_sm.contract",
-    "dengine_sm.kv",
-    "dengine_sm.log.contract",
-    "dengine_sm.log.store",
-}
-"""The docstrings of other modules are for contributors."""
+MODULES_FOR_USERS = {"dengine_sm.kv", "dengine_sm.log.contract"}
+"""The docstrings of other modules are for contributors, or `reference/contract.md` has them."""
 INTERNAL_MEMBERS = {
     "Access": r".*",
     "Application": r".*",
@@ -106,14 +100,12 @@ class ManualDocstrings(griffe.Extension):
                 member.labels -= {"class-attribute", "instance-attribute"}
 
     def on_module_instance(self, *, mod: griffe.Module, **kwargs: Any) -> None:
-        """List the contract's clauses, keep the exception tree, and hide other docstrings."""
+        """Keep the exception tree as it is drawn, and hide the docstrings for contributors."""
         if mod.docstring is None:
             return
         text = mod.docstring.value
         if mod.path == "dengine_sm.errors":
             summary, _, tree = text.partition("\n\n")
             mod.docstring.value = f"{summary}\n\n```text\n{tree}\n```"
-        elif mod.path in MODULES_FOR_USERS:
-            mod.docstring.value = CLAUSE.sub(r"    - **\1**:", text)
-        else:
+        elif mod.path not in MODULES_FOR_USERS:
             mod.docstring = None
