@@ -237,6 +237,14 @@ class StateMachine(Protocol):
 
     `isinstance(x, StateMachine)` tests that the twenty names exist; the loader also checks their
     signatures.
+
+    The node refuses a call that needs something which a custom machine does not have. `query_bytes`
+    needs `SupportsQueries`, `scan` needs `SupportsScan`, and `dengine-sm user` needs
+    `SupportsUsers`; without that, log in with the root token. Transactions, leases, locks and
+    watches of keys need a key-value machine, and a node's `execute` and `query` need a `Machine`. A
+    `Node` raises `UnsupportedError`. A client raises `ClientError` with the code `UNIMPLEMENTED`,
+    or `NOT_FOUND` for the queries and jobs of a `Machine`. Snapshots, backups, restores, the
+    history and clusters work for every machine.
     """
 
     def start(self) -> _SyncOrAsync:
@@ -250,7 +258,10 @@ class StateMachine(Protocol):
         ...
 
     def stop(self) -> _SyncOrAsync:
-        """Close everything; does nothing while stopped, and works after a failure. May be async."""
+        """Close everything; does nothing while stopped, and works after a failure. May be async.
+
+        Release resources here, and not in `__del__` or with `atexit`.
+        """
         ...
 
     def is_running(self) -> bool:
@@ -307,6 +318,11 @@ class StateMachine(Protocol):
         self, metadata: SnapshotMetadata, snapshot_path: Path
     ) -> None:
         """Fill this empty machine from a snapshot's directory, which the node has verified.
+
+        After `SnapshotError`, the node tries an older snapshot, and then the log alone. While the
+        log is whole, it does so after any exception on a snapshot of the same version, and logs a
+        warning. Such an exception ends the start if the log is purged, has commands of another
+        version, or is shared by replicas that compare their snapshots.
 
         Raises:
             SnapshotError: the directory is not in a format that this machine reads.
@@ -372,6 +388,15 @@ class SupportsQueries(Protocol):
 
         The node calls it in a thread, beside other queries and beside `apply_chunk`. It may be
         slow, so it should not hold a lock that `apply_chunk` needs.
+
+        The node cannot interrupt a thread, so a query keeps running after its caller's timeout.
+        `QueryError` becomes HTTP status 400, and exit code 5. Any exception that is not listed
+        below reaches the caller as `QueryError`, with its name and message, and the node keeps
+        running. A client gets a `StorageError` as `ClientError`.
+
+        On a server, `max_request_bytes` and `max_answer_bytes` limit the query and its answer. The
+        answer to a command has no limit, because the command is committed by then. A query can show
+        any part of the state, so its user needs the right to read all keys.
 
         Raises:
             QueryError: the query is malformed. The caller gets the message.
@@ -633,11 +658,49 @@ class BaseStateMachine:
     survives: ClassVar[Survives] = Survives.NOTHING
     """For a class that is given to a node directly; a backend declares it where it registers."""
     snapshot_format: str = ""
-    """Its name and version, as `wallet/1`. Raise it when a command or a file changes (NODE-11)."""
+    """Its name and version, as `wallet/1`. Raise it when a command or a file changes (NODE-11).
+
+    Code with a higher number appends a version entry to the log, and takes a snapshot there, which
+    also goes to the backup. Later starts and restores begin after it. In a cluster, the new node
+    waits up to five minutes for the snapshot of a live old node. If all old nodes have crashed, one
+    new node continues from its own state, and the others install its snapshot. A node that has left
+    delays these steps by about three seconds.
+
+    Edited code under the same version can give replayed commands other results. Only numbered
+    versions are refused as too old; a machine that had no format has the version `""`.
+
+    A format that begins like a built-in one, with `kv/` or `machine `, is stored with the prefix
+    `custom machine: `, which the machine never sees. A class that is no `SimpleStateMachine` and is
+    named `kv/...` also has to set `has_key_value_commands = False`. Otherwise the node takes it for
+    a key-value store, and warns.
+    """
     readable_formats: Sequence[str] = ()
-    """Older snapshot formats that `apply_snapshot_from_file` also reads."""
+    """Older snapshot formats that `apply_snapshot_from_file` also reads.
+
+    If the snapshot of a listed version does not load, the node refuses to start. A listed version
+    also covers a state on disk, which `start` has to read or convert. That state is reused only
+    under the same class or backend name, and is not in the backup, so keep that name.
+
+    The node rebuilds the state of an unlisted version from the log, with a warning. If the log has
+    been purged, it starts on that state, warns, and takes a snapshot; without a state on disk, it
+    refuses to start.
+
+    New code replays old commands only if no snapshot has them, as after a crash. The node then logs
+    a warning with both versions, and `Entry.format` lets the machine apply the old rules. If it did
+    not, restore the log index in the warning before the log is purged. Start and stop the old
+    version there, and upgrade again.
+
+    Old code that lists a later version starts on its state or snapshot, and changes the log back to
+    its own version.
+    """
     same_commands_as: Sequence[str] = ()
-    """Older versions that differ from this one only in their files; their nodes keep running."""
+    """Older versions that differ from this one only in their files; their nodes keep running.
+
+    The new version takes a snapshot but appends no version entry, so `Entry.format` may name either
+    version; treat them alike. Old nodes need the upgrade when they have to install a snapshot of
+    the new layout, which a machine without a state on disk does at each start. Once the new code
+    has served, a rollback is refused as for any other version.
+    """
     has_reproducible_snapshots: bool = False
     """Whether equal states give identical snapshots (SNAP-3), which a cluster compares."""
     has_fast_get: bool = False

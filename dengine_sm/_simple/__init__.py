@@ -66,9 +66,9 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     command, and rolled back after `Rejected` and `query`. A connection whose file is outside
     `self.directory` is refused, unless its authorizer hides the path.
 
-    All other names are the subclass's own, also those of the contract, such as `flush`, and
-    `vars(self)` has only its attributes. The node calls its version of a contract's method if that
-    calls `super()`, or is marked with `@typing.override`.
+    A subclass may use `start`, `flush` and the names of the contract's other methods for its own
+    purposes, and `vars(self)` has only its attributes. The node calls its version of a contract's
+    method only if that calls `super()`, or is marked with `@typing.override`.
 
     `snapshot_format` is the machine's version, and `"ClassName/1"` by default. The machine refuses
     to start on the commands of another version, unless `readable_formats` lists it.

@@ -94,10 +94,33 @@ class StateMachineTests(  # pytest runs the tests of the last class first
         @pytest.fixture
         def open_state_machine(self):
             return lambda directory: MyMachine(directory)
+
+    Some checks import the class in subprocesses. They are skipped unless it is at module level, and
+    its fixture uses no other fixtures. `pytest --pyargs dengine_sm.conformance
+    --dengine-sm-state-machine NAME` tests an installed backend without the loader's checks.
+
+    A machine answers many reads from its cache, so the kit also calls its `storage_engine`
+    directly, and compares that with a dict. For `KeyValueStateMachine` itself, only the engine is
+    new. Those tests then replace the hostile commands, the comparisons of large states, and the
+    machine's tests of `get_many` and of neighbours. `standard` then draws 40 histories for each
+    check instead of 80.
+
+    If the machine has `destroy_state`, the kit calls it on a newly constructed machine before it
+    removes a directory. It copies directories to simulate crashes, so several may name one state.
+    If reads take more than 2 ms, it makes a fifth of its repeated calls. `quick` and `standard`
+    keep their files in `/dev/shm` if it has room; set `TMPDIR` to use another file system.
+
+    A call that exceeds `--dengine-sm-timeout` ends the run, because Python cannot stop it. If
+    native code hangs while it holds the GIL, the run ends with each thread's stack. Without that
+    option, only calls in subprocesses have a limit, of 60 s.
     """
 
     earlier_versions: ClassVar[Sequence[EarlierVersion]] = ()
-    """For each of `readable_formats`: its class, or the path of a data directory or a snapshot."""
+    """For each of `readable_formats`: its class, or the path of a data directory or a snapshot.
+
+    A function that constructs the old machine on a directory serves as its class. A snapshot is one
+    folder in `snapshots/`.
+    """
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Refuse to replace a check: it would pass unseen."""

@@ -57,13 +57,17 @@ class Workload:
 
     The text is alphanumeric and may be empty; the item should hold it. None: the kit looks for a
     field of `commands` whose new values enlarge the state.
+
+    With `grow`, `len()` must keep rising at its initial rate. If the kit cannot grow the state, the
+    summary lists the parts that it has left out, and the verdict can still be `passed`.
     """
     is_bounded: bool = attrs.field(default=False)
     """The state has a small, fixed size, so tests of a large one do not apply."""
     queries: Sequence[bytes] = attrs.field(default=(), kw_only=True)
     """Queries for `handle_query`, such as `[b"search tea", b"count"]`; a few may be malformed.
 
-    Their answers are part of the state in every check, as those of `reads` are.
+    Their answers are part of the state in every check, as those of `reads` are. With queries,
+    `reads` is optional. A `model` need not answer them.
     """
 
     @queries.validator

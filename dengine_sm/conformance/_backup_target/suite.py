@@ -73,6 +73,25 @@ class _LifeTests:
     def test_a_restored_node_equals_its_twin(
         self, open_backup_target: Open, _trial: BaseTrial, request: pytest.FixtureRequest
     ) -> None:
+        """Run a real node with the target through a seeded history, and restore it.
+
+        The history has snapshots, purges, restarts, kills and changes of writer, and each restore
+        is compared with a reference replica. The check also lists 1,100 objects (`standard`:
+        2,100), and injects the faults of NODES into each call, except for cancellation. `create`
+        also runs on a nearly full disk. It tests no power failure.
+
+        Each call is also made during an outage, which lasts to the end of the call or for 1 s
+        (`standard`: 5 s). Every file, socket and `sqlite3` operation fails, with an I/O error, a
+        denied permission, a refused connection or a timeout, and the process can open no new file
+        or connection. For `list` and `create`, all paths also vanish, as on a disk that is
+        unmounted. The call must raise, or give the true answer. An empty list,
+        `ObjectMissingError`, and a `create` or `delete` that returns without effect all fail the
+        check.
+
+        Only `standard` and `deep` fail a target that publishes a file without any sync, that hides
+        a single I/O error in a glob or `os.walk`, or that lists nothing for a directory that has
+        vanished.
+        """
         hide = partial(
             without_secrets, url=request.config.getoption("--dengine-sm-backup-target", "") or ""
         )
@@ -81,7 +100,11 @@ class _LifeTests:
 
 
 class BackupTargetTests(_LifeTests):
-    """Checks the promises of `BackupTarget`. A subclass overrides `open_backup_target`."""
+    """Checks the promises of `BackupTarget`. A subclass overrides `open_backup_target`.
+
+    The kit repeats a call that raises `TargetUnavailableError` for 30 s. It tests the optional
+    methods too.
+    """
 
     fork_timeout_s: ClassVar[int] = 30
     """The time after which a forked child counts as hanging."""
@@ -114,6 +137,7 @@ class BackupTargetTests(_LifeTests):
             yield open_one
 
     def test_objects_outlive_their_writer(self, opened: Open) -> None:
+        """Create an empty object and the largest one, and read them through other targets."""
         writer, reader = opened("shop"), opened("shop")
         _expect("a new backup is empty", [], list(reader.list("")))
         objects = {"empty": b"", "a/b.c/largest": random.Random(0).randbytes(MAX_OBJECT_BYTES)}  # noqa: S311
@@ -124,6 +148,7 @@ class BackupTargetTests(_LifeTests):
             _expect(f"read({name!r}) returns what was created", data, reader.read(name))
 
     def test_create_overwrites_nothing(self, opened: Open) -> None:
+        """Create a name again, through the same target and through another."""
         first, second = opened("shop"), opened("shop")
         first.create("log/1", b"first")
         for target in first, second:
@@ -132,6 +157,7 @@ class BackupTargetTests(_LifeTests):
         _expect("a refused create changes nothing", b"first", second.read("log/1"))
 
     def test_one_of_several_writers_wins(self, opened: Open) -> None:
+        """Let several threads create one name at once."""
         shared, start = opened("shop"), threading.Barrier(_WRITERS)
 
         def race(target: BackupTarget, name: str, number: int) -> bytes | None:
@@ -151,6 +177,7 @@ class BackupTargetTests(_LifeTests):
                 _expect("the object is the winner's", won[0], shared.read(name))
 
     def test_list_returns_the_sorted_names_with_a_prefix(self, opened: Open) -> None:
+        """List names that share prefixes, and compare the result with a sorted list."""
         target, names = opened("shop"), ["log/2", "log/10", "logs", "log-a", "log/1/x", "a"]
         for name in names:
             target.create(name, b"x")
@@ -164,6 +191,7 @@ class BackupTargetTests(_LifeTests):
                     _expect(f"list_from({prefix!r}, {after!r})", later, observed)
 
     def test_a_backup_does_not_reach_its_neighbour(self, opened: Open) -> None:
+        """Use two backups in one store, where the name of one is a prefix of the other's."""
         target, neighbour = opened("shop"), opened("shop2")
         neighbour.create("a", b"theirs")
         _expect("shop lists nothing of shop2", [], list(target.list("")))
@@ -173,6 +201,7 @@ class BackupTargetTests(_LifeTests):
         _expect("shop deletes nothing of shop2", b"theirs", neighbour.read("a"))
 
     def test_delete_removes_one_object(self, opened: Open) -> None:
+        """Delete an object whose name is a prefix of another's."""
         target = opened("shop")
         for name in "log/1", "log/10":
             target.create(name, b"x")
@@ -189,6 +218,7 @@ class BackupTargetTests(_LifeTests):
             _expect("delete_many deletes just its objects", ["log/10"], list(target.list("")))
 
     def test_a_forked_child_can_use_it(self, opened: Open) -> None:
+        """Use one target before a fork, in the child, and in the parent afterwards."""
         target = opened("shop")
         target.create("before", b"x")
         if not (child := os.fork()):

@@ -35,7 +35,12 @@ class ApplyChecks:
 
     @check("APPLY-2")
     def test_apply_2_state_and_last_applied_change_together(self, trial: Trial) -> None:
-        """Read from threads while entries are applied; compare with `last_applied()` around it."""
+        """Read from threads while entries are applied; compare with `last_applied()` around it.
+
+        `is_empty` and `entry_term` must agree with `len` and with the log, though a term may be
+        `None`. `update_last_applied` and `persist_last_applied` must accept the current id, and
+        never move it.
+        """
         with trial.case(trial.sample(trial.if_fast(trial.effort(60, 300, 3000)))) as case:
             small_methods.expect_bookkeeping(case)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
@@ -72,7 +77,22 @@ class ApplyChecks:
 
     @check("APPLY-4")
     def test_apply_4_chunks_do_not_matter(self, trial: Trial) -> None:
-        """Compare results and states with those of single entries; vary an engine's writes."""
+        """Compare results and states with those of single entries; vary an engine's writes.
+
+        The check also builds a large state with the workload's `grow`: 2,600 items in `quick`
+        (1,300 in a key-value machine), 12,000 in `standard` and 70,000 in `deep`. One long chunk,
+        chunks of 100 and over a thousand single entries must agree. `len`, `get` and the pages of
+        `scan_prefix` must miss no item.
+
+        It prints the apply rate near the first and the last item, as the median of three chunks of
+        100 entries. The rate never fails the check, but a steep drop suggests that each chunk
+        copies or rewrites the state.
+
+        An engine gets 1,200 small writes with overwrites, deletes, flushes and reopening. It also
+        gets one write of 34,000 rows, one that deletes most of them, and one of 12 MiB. Readers
+        must see each write whole or not at all. `get_many` gets 1,024 keys, some absent or
+        repeated.
+        """
         run_on_engine(trial, operations.many_writes)
         run_on_engine(trial, operations.large_writes)
         run_on_engine(trial, operations.large_values)
@@ -89,7 +109,32 @@ class ApplyChecks:
 
     @check("APPLY-5")
     def test_apply_5_malformed_commands_are_rejected(self, trial: Trial) -> None:
-        """Apply damaged and hostile commands; then read, restart and install a snapshot."""
+        """Apply damaged and hostile commands; then read, restart and install a snapshot.
+
+        The check finds the fields of the workload's commands: in JSON or CBOR, also after an
+        opcode; in words; or in windows of 1 to 8 raw bytes. In a state that accepts the command, it
+        replaces each field by:
+
+        - every other type, and objects and arrays with missing, extra or repeated items;
+        - NaN, infinity, negative numbers, the limits of 32 and 64 bits, and integers of up to 5,000
+          digits;
+        - surrogates, invalid UTF-8, NUL, separators, quotes, and empty and long texts;
+        - unusual texts, one at a time: Unicode's line separators, control characters, a byte order
+          mark, spaces at the ends, backslashes, wildcards, and letters that normalization or case
+          folding changes;
+        - for a text that looks like a number or a date, extremes such as `1e30`, `Infinity`,
+          `9999-12-31` and `2023-02-30`;
+        - values nested 300 to 5,000 deep.
+
+        It also truncates commands, and applies fixed inputs such as 100,000 opening brackets. A
+        machine may accept or reject each of them, but must not raise. Afterwards all replicas must
+        give the same results and state, which finds a cache or a counter that survives a rollback.
+        A rejection must also keep the effects of earlier entries of its chunk. If replicas differ,
+        the report names the rejected command without which they agree.
+
+        A subclass of the key-value machine gets a sample of these commands in one history. A
+        `Machine` gets only the truncated and fixed ones.
+        """
         commands = trial.workload.commands
         damaged = st.builds(_damage, commands, st.integers(0, 99), st.binary(max_size=2))
 

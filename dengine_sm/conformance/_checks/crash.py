@@ -36,7 +36,15 @@ class CrashChecks:
 
     @check("CRASH-1", needs=Survives.KILL)
     def test_crash_1_a_killed_machine_has_the_state_of_its_id(self, trial: Trial) -> None:
-        """Kill processes at many instants; compare each state with its `last_applied()`."""
+        """Kill processes at many instants; compare each state with its `last_applied()`.
+
+        A custom machine is also killed after each of the first 12 changes to the files of its
+        directory (`standard`: 59). An engine is killed during writes of 3,000 rows, each of which
+        must be atomic.
+
+        A machine may refuse to open after a kill before its first `start` has returned, because the
+        node then rebuilds it. It must never open with a wrong state.
+        """
         with trial.case(at_once(*(trial.rng.choices(trial.commands, k=25) for _ in "ab"))) as case:
             for changes in range(1, trial.effort(13, 60, 200)):
                 case.history = [f"the process is killed after {changes} changes to its files"]
@@ -54,7 +62,12 @@ class CrashChecks:
 
     @check("CRASH-2", needs=Survives.KILL)
     def test_crash_2_a_killed_machine_keeps_what_was_flushed(self, trial: Trial) -> None:
-        """Kill processes at random instants; compare `last_applied()` with the latest `flush`."""
+        """Kill processes at random instants; compare `last_applied()` with the latest `flush`.
+
+        The same holds for `flush_async`, `save_hard_state` and both `persist_` methods. Another
+        thread flushes while chunks are applied. Kills also follow commands with unusual texts, and
+        a `flush` after over a thousand chunks.
+        """
         with trial.case(trial.sample(400)) as case:
             for directory, durable in _kills(trial, case):
                 driver = case.open(directory)
@@ -72,7 +85,12 @@ class CrashChecks:
 
     @check("CRASH-3", needs=Survives.POWER_LOSS)
     def test_crash_3_a_power_failure_is_as_a_kill(self, trial: Trial) -> None:
-        """Start on what is left if the power fails at each sync."""
+        """Start on what is left if the power fails at each sync.
+
+        The power also fails while a state of hundreds of items is flushed, which may compact a
+        journal. A machine may refuse to open after a power failure before its first `flush` or
+        `stop` has returned. The check needs `strace`.
+        """
         with trial.case(trial.sample(trial.effort(30, 200, 2000))) as case:
             _expect_power_failures(case, work, case.chunks, _RESTART_THEN_FLUSH)
         # Long chunks make a journal large enough to be compacted.
@@ -82,7 +100,12 @@ class CrashChecks:
 
     @check("CRASH-4", needs=Survives.KILL)
     def test_crash_4_a_full_disk_is_reported(self, trial: Trial) -> None:
-        """Let writes fail, then give room again and start."""
+        """Let writes fail, then give room again and start.
+
+        Entries that are applied after a failed write must survive a restart. An engine's write on a
+        full disk or with I/O errors must raise or take effect. After it, and after reopening, `get`
+        must agree with a scan.
+        """
         with engine_faults.failing_writes(trial):
             _fill_disks(trial)
 

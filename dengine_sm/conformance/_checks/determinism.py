@@ -18,7 +18,30 @@ class DeterminismChecks:
 
     @check("DET-1")
     def test_det_1_replicas_agree(self, trial: Trial) -> None:
-        """Compare a twin with a node in other processes, with another hash seed and time zone."""
+        """Compare a real node with a reference replica, under another hash seed and time zone.
+
+        The node runs in other processes, and the reference replica gets only its log entries.
+        Seeded histories mix commands with:
+
+        - reads, scans and queries, and up to 50 days between two entries;
+        - flushes, snapshots, purges and defragmentation, also during commands, and a snapshot that
+          fails on a full disk;
+        - cancelled calls, and entries that are prepared but never committed;
+        - restarts, kills, and a data directory that is copied, loses its state, or gets a name that
+          a URI, a glob or SQL must escape;
+        - restores in another directory, after the original is deleted, onto a log whose term is a
+          Unix time, as a shared log's is;
+        - 1,100 items (`standard`: up to 12,000), and values of 4 MiB (`standard`: 17 MiB) or the
+          key-value limit.
+
+        The check fails if a result, a read or a reproducible snapshot differs, if a call raises, or
+        if the node finds a state or a snapshot unusable. It then removes steps for a few seconds,
+        and prints the shortest history that still fails.
+
+        It also applies short histories under two other hash seeds (`standard`: four), to find
+        answers that follow the order of a set. For a `Machine`, it only replays a log in another
+        process.
+        """
         if not trial.logs_effects:
             live_beside_a_twin(trial)
             if not (trial.findings or trial.is_only_an_engine):
@@ -45,7 +68,10 @@ class DeterminismChecks:
 
     @check("DET-3")
     def test_det_3_expiry_follows_the_log(self, trial: Trial) -> None:
-        """Let keys and sessions expire, one by one and many at once, while wall clocks jump."""
+        """Let keys and sessions expire, one by one and many at once, while wall clocks jump.
+
+        Replicas must also agree on the optional `next_deadline` after a restart and an install.
+        """
         if not trial.is_key_value:
             if trial.logs_effects or not hasattr(trial.unstarted, "next_deadline"):
                 not_bound("the machine is not key-value, and has no deadlines of its own")

@@ -27,7 +27,14 @@ class ReadChecks:
 
     @check("READ-1")
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
-        """Read from threads while entries are applied; compare with the state at chunk ends."""
+        """Read from threads while entries are applied; compare with the state at chunk ends.
+
+        One reader pauses at random calls, so that races show. The files must not grow because a
+        thread has read and is idle since.
+
+        An engine gets every call from another thread, 32 concurrent views, and reads and flushes
+        during writes of 2,500 rows. Slow reads must leave no old value in a cache.
+        """
         run_on_engine(trial, operations.other_threads)
         run_on_engine(trial, operations.concurrent_writes)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
@@ -36,7 +43,14 @@ class ReadChecks:
 
     @check("READ-2")
     def test_read_2_a_scan_is_one_point_in_time(self, trial: Trial) -> None:
-        """Scan from threads while entries are applied; then scan ranges of every kind."""
+        """Scan from threads while entries are applied; then scan ranges of every kind.
+
+        The optional `get_many` must agree with `get`, also from threads.
+
+        An engine scans empty, inverted and random ranges, keys that extend each other at page
+        boundaries, and 1,200 adjacent deleted rows. Scans of one view are interleaved. Views are
+        held for 6 s and 2,100 writes (`standard`: 32 s and 11,000), while other checks run.
+        """
         run_on_engine(trial, operations.ranges)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             driver = case.open()
@@ -83,7 +97,12 @@ class ReadChecks:
 
     @check("READ-3")
     def test_read_3_keys_and_values_are_any_bytes(self, trial: Trial) -> None:
-        """Put odd, empty and longest keys and values, and some that are too long."""
+        """Put odd, empty and longest keys and values, and some that are too long.
+
+        An engine gets incompressible keys up to its limit, keys that a collation, an encoding or a
+        hash confuses, and values that resemble tombstones, numbers or compressed data. The `get` of
+        a custom machine gets hostile keys, and must return bytes or `None`, or raise `QueryError`.
+        """
         run_on_engine(trial, operations.edges)
         if not trial.is_key_value:
             if not trial.logs_effects:
@@ -116,13 +135,28 @@ class ReadChecks:
 
     @check("READ-4", needs=Survives.KILL)
     def test_read_4_damage_is_never_read_as_data(self, trial: Trial) -> None:
-        """Cut files short, and flip bits in keys and values; each read is right or raises."""
+        """Cut files short, and flip bits in keys and values; each read is right or raises.
+
+        After `stop`, bits are flipped in stored values and at 60 random places (`standard`: 400).
+        I/O also fails while the machine runs. Each read must raise `StorageError`, or show the
+        state at the machine's `last_applied()`. A machine on disk therefore needs checksums:
+        SQLite's `quick_check` does not cover values.
+
+        An engine also meets lost connections and flipped bits while it is open. The files of a
+        custom machine are not damaged while it runs, or after a kill.
+        """
         engine_faults.fail_reads(trial)
         damage.damage_files(trial)
 
     @check("READ-5")
     def test_read_5_queries_change_nothing(self, trial: Trial) -> None:
-        """Ask between chunks, from threads and with hostile bytes; compare with other replicas."""
+        """Ask between chunks, from threads and with hostile bytes; compare with other replicas.
+
+        A machine that is asked after each chunk must end with the same results and state as one
+        that is never asked. Queries from other threads must see whole chunks. Hostile queries,
+        which are derived from the workload's queries and commands, must return bytes or raise
+        `QueryError`, and change nothing. Without `Workload.queries`, the clause is not tested.
+        """
         if not trial.workload.queries:
             if offered(trial.unstarted, SupportsQueries) is None:
                 not_bound("the machine has no handle_query")
@@ -135,7 +169,13 @@ class ReadChecks:
 
     @check("SHARE-1", needs=Survives.KILL)
     def test_share_1_other_processes_read_whole_writes(self, trial: Trial) -> None:
-        """Read beside writers that are busy, stopped and killed; kill a reader with a view."""
+        """Read beside writers that are busy, stopped and killed; kill a reader with a view.
+
+        Three threads hold views while another process writes, is stopped with `SIGSTOP`, is killed
+        and restarts. A reader closes after a killed writer, and a reader and a writer in one
+        process close in either order. The files must stop growing after a reader is killed, or a
+        view is closed or dropped.
+        """
         shared_readers.shared_readers(trial)
 
 

@@ -42,7 +42,14 @@ class SnapshotChecks:
 
     @check("SNAP-1")
     def test_snap_1_a_snapshot_holds_the_state_at_its_label(self, trial: Trial) -> None:
-        """Apply entries while a snapshot is written, and install it."""
+        """Apply entries while a snapshot is written, and install it.
+
+        The snapshot's work in the event loop's default executor is delayed for 1,100 chunks, new
+        values for all items, and a flush. `snapshot_metadata` must return the latest record.
+
+        An engine holds views of different ages across hundreds of writes and a flush, one of them
+        in the middle of a scan. It is also read after a view was closed in the middle of a scan.
+        """
         run_on_engine(trial, operations.old_views)
         with trial.case(trial.sample(50)) as case:
             small_methods.expect_snapshot_metadata(case)
@@ -66,7 +73,41 @@ class SnapshotChecks:
 
     @check("SNAP-2")
     def test_snap_2_a_snapshot_and_the_rest_give_the_whole(self, trial: Trial) -> None:
-        """Install a snapshot, also of an earlier version; apply more entries, and compare."""
+        """Install a snapshot, also of an earlier version; apply more entries, and compare.
+
+        Neither the source nor the machine that installs a snapshot may change its files, and the
+        snapshot is deleted after the install. After `reset`, the state must be empty, also after a
+        restart, and accept a snapshot or a replay. The comparison is repeated with a large state,
+        and for up to 4 other commands that add items (`standard`: 8), with 1,100 items each
+        (`standard`: 2,600).
+
+        **Reloads.** A custom machine is loaded into a second one in 120 states (`standard`: 960),
+        and a machine on disk is restarted as often. The check compares the Python objects of both,
+        including their types and the order of dicts and sets. A difference is no failure, because a
+        correct `save` may sort. The check probes such a state with the workload's commands and
+        reads, and fails only for a different answer or an exception. States without a visible
+        difference, such as those in SQLite, get an eighth of the probes.
+
+        **Upgrades.** Each of `readable_formats` is tested with its entry in `earlier_versions`, or
+        is listed as not tested. Given a class, the check runs 100 histories of the commands that
+        this class accepts (`standard`: 400). The new code takes over each state in three ways: it
+        replays the log with the old `Entry.format`, installs the old snapshot, and, if it is
+        durable, starts on the old directory. The check fails if:
+
+        - a call raises, or the upgraded state answers differently after its next snapshot;
+        - the upgraded state differs from the replay in a part of an answer that the earlier version
+          has shown too;
+        - the replay rejects a command that was accepted, and so loses what the snapshot keeps;
+        - a result changes although `same_commands_as` lists the format.
+
+        Answers are split into the fields of JSON or CBOR, or into lines and words. An old part
+        corresponds to a new one if they map one to one over all histories, so names, order and
+        units may change. A part without a counterpart, such as a new timestamp or a value that is
+        computed from several old ones, is listed as not tested.
+
+        Given only a snapshot, the check fails if a call raises, if the state is empty, or if the
+        next snapshot changes it.
+        """
         trial.explore(_install_and_go_on)
         if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
             reloads.reload_and_probe(trial)
@@ -82,7 +123,11 @@ class SnapshotChecks:
 
     @check("SNAP-3")
     def test_snap_3_equal_states_give_identical_bytes(self, trial: Trial) -> None:
-        """Compare snapshots with those of the engine in memory, and install them crosswise."""
+        """Compare snapshots with those of the engine in memory, and install them crosswise.
+
+        For a custom machine with `has_reproducible_snapshots`, the checksums must be equal after
+        other chunks, a restart and an install, and in another process.
+        """
         if not trial.is_key_value:
             # If the machine cannot be constructed, the check goes on to report that.
             if trial.unstarted is not None and not is_reproducible(trial.unstarted):
@@ -109,7 +154,12 @@ class SnapshotChecks:
 
     @check("SNAP-4", needs=Survives.KILL)
     def test_snap_4_snapshots_take_bounded_memory(self, trial: Trial) -> None:
-        """Measure the memory of a process that writes and installs a large state."""
+        """Measure the memory of a process that writes and installs a large state.
+
+        The snapshot has 24 MiB or more. If no item holds a text of 400 characters, the check
+        passes, and lists this part as not tested. An engine's scan of 30,000 rows must not load all
+        of them; pages of 10,000 rows pass.
+        """
         if (items := _large_items(trial)) is None:
             what = "the memory for a snapshot of a large state"
             trial.partly_tested(what, _LONG_TEXT if trial.growth else REMEDY)

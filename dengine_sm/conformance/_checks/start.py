@@ -46,7 +46,12 @@ class StartChecks(HoldingFixtures):
 
     @check("START-2")
     def test_start_2_starts_and_stops_leak_nothing(self, trial: Trial) -> None:
-        """Start, apply and stop fifty times, some after a failed start; then test neighbours."""
+        """Start, apply and stop fifty times, some after a failed start; then test neighbours.
+
+        No file may be open after `stop`, even if another thread has read. Filling, resetting,
+        rebuilding or destroying one state must leave its running and stopped neighbours unchanged.
+        An engine must leak nothing through 1,200 views that are closed in the middle of a scan.
+        """
         with trial.case(trial.sample(60)) as case:
             directory = trial.directory() / "state"
             directory.mkdir()

@@ -1,6 +1,10 @@
 """Turns commands into log entries, for a machine that logs effects (`SupportsEvaluation`).
 
 The commands run once, on a reference machine. The machines under test only apply the entries.
+
+So commands may use clocks, random numbers and files, but applying an entry may not. Findings show
+an entry as `the effect of add('a', 1)`. A workload's `model` is compared with the reference
+machine. The kit's seed fixes the commands and their times, but not `self.random`.
 """
 
 from __future__ import annotations

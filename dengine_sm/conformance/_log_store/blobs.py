@@ -38,7 +38,10 @@ def digest(data: bytes | None) -> str:
 
 
 async def snapshots(trial: StoreTrial) -> None:
-    """STORE-7: concurrent, unfinished and trimmed blobs; races for the manifest."""
+    """STORE-7: concurrent, unfinished and trimmed blobs; races for the manifest.
+
+    The check also writes the largest chunk, and swaps the manifest with stale versions.
+    """
     connections = await trial.new_log(4)
     await _manifest(trial, connections)
     await _blobs(trial, connections)

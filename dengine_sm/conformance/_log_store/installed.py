@@ -1,4 +1,13 @@
-"""The checks over an installed log, which `dengine-sm conformance --log` gives to pytest."""
+"""The checks over an installed log, which `dengine-sm conformance --log` gives to pytest.
+
+One option must contain `{scratch}`, which stands for a new name: `scratch` and 12 hexadecimal
+digits. The command first opens two scratch logs, and exits with code 3 if both names select the
+same log. Before a check writes, it refuses a log that has records, members or a manifest. Looking
+for records calls `tail`, which may add a barrier record.
+
+The protocol cannot delete a log, so a full run leaves 17 of them on the servers. Most hold a few
+kilobytes in `quick`; two hold the largest record and the largest chunk.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,11 @@ _NODE_NAMES = ("Host.example:/var/d ü/0", "host.example:/var/d ü/0", "host.exa
 
 
 async def identity(trial: StoreTrial) -> None:
-    """STORE-8: nodes that make a log at once, reopening, and a log that is missing."""
+    """STORE-8: nodes that make a log at once, reopening, and a log that is missing.
+
+    Four nodes create one log at once, and a store is closed during a read. A missing log must not
+    be created for a known identity.
+    """
     first, *others = await trial.new_log(4)
     known = first.identity
     holds = isinstance(known, Identity) and isinstance(known.text, str) and bool(known.text)
@@ -58,7 +62,10 @@ async def identity(trial: StoreTrial) -> None:
 
 
 async def members(trial: StoreTrial) -> None:
-    """STORE-9: nodes announce themselves, change, and go silent."""
+    """STORE-9: nodes announce themselves, change, and go silent.
+
+    `describe` must return JSON values. Except in `quick`, a silent node must expire.
+    """
     connections = await trial.new_log(3)
 
     def member(number: int, turn: int) -> Member:

@@ -95,7 +95,12 @@ def _same(what: str, expected: Sequence[Record], observed: Sequence[Record]) -> 
 
 
 async def order(trial: StoreTrial) -> None:
-    """STORE-1: concurrent writers and readers, then unusual records, then reads from anywhere."""
+    """STORE-1: concurrent writers and readers, then unusual records, then reads from anywhere.
+
+    Four writers and two readers run at once, with cancelled reads. The check uses empty and largest
+    records, the smallest and largest keys, and keys that a float confuses. It also compares tags
+    and times.
+    """
     first, second, *writers = await trial.new_log(6)
     written: Written = {}
 
@@ -142,7 +147,10 @@ async def order(trial: StoreTrial) -> None:
 
 
 async def idempotence(trial: StoreTrial) -> None:
-    """STORE-2: appends that are repeated at once, late, concurrently, and after a cancellation."""
+    """STORE-2: appends that are repeated at once, late, concurrently, and after a cancellation.
+
+    Appends are also repeated from other connections, and after a trim.
+    """
     first, *others = connections = await trial.new_log(3)
     written: Written = {}
     calls: dict[int, tuple[int, str, bytes, Place]] = {}
@@ -175,7 +183,11 @@ async def idempotence(trial: StoreTrial) -> None:
 
 
 async def durability(trial: StoreTrial) -> None:
-    """STORE-3: the servers are killed during appends, if the subject can; all nodes reconnect."""
+    """STORE-3: the servers are killed during appends, if the subject can; all nodes reconnect.
+
+    Records, keys, blobs, the manifest and the identity must all remain. Killing the servers needs
+    the fixture `restart_servers`.
+    """
     first, reader, *writers = connections = await trial.new_log(4)
     written: Written = {}
     for turn in range(min(trial.scale, 3)):
@@ -255,7 +267,10 @@ async def tail(trial: StoreTrial) -> None:
 
 
 async def places(trial: StoreTrial) -> None:
-    """STORE-5: places past the end and with wrong tags, as a node has them after a loss."""
+    """STORE-5: places past the end and with wrong tags, as a node has them after a loss.
+
+    `read` and `tail` must raise. An `append` that refuses such a place must store nothing.
+    """
     (first,) = await trial.new_log(1)
     await _refused(first, Place(_FAR, 7), "past the end of an empty log")
     written: Written = {}
@@ -292,7 +307,10 @@ async def _refused(connection: StoreClient, place: Place, what: str) -> None:
 
 
 async def trimming(trial: StoreTrial) -> None:
-    """STORE-6: trims of nothing, of a part during appends, and of the whole log."""
+    """STORE-6: trims of nothing, of a part during appends, and of the whole log.
+
+    A log whose records are all trimmed must continue at the next position.
+    """
     first, reader, *writers = await trial.new_log(4)
     written: Written = {}
     await _fill(writers, written, 10 * trial.scale)

@@ -1,4 +1,10 @@
-"""The store under test: how the kit gets scratch logs of it, and hides its secrets."""
+"""The store under test: how the kit gets scratch logs of it, and hides its secrets.
+
+Reports and `reproduce` lines show option values as `***`, except `{scratch}`, `true` and `false`.
+In error messages, the kit hides values of eight or more characters, options declared with
+`repr=False`, and passwords within connection strings. It does not print the store's own output or
+log messages, unless pytest gets an option such as `-s`.
+"""
 
 from __future__ import annotations
 

@@ -49,6 +49,14 @@ class LogStoreTests:
         @pytest.fixture
         def create_store(self, tmp_path):
             return lambda name: MyStore(tmp_path / name)
+
+    Each check uses several connections. It ends at its first finding, and prints the last calls
+    before it. `standard` makes about 10 times as many calls as `quick`, and `deep` 100 times.
+
+    The store may be slow, and may lose answers: the kit repeats a call that raises
+    `StoreUnavailableError`, as a node does. Each call, and each chunk of a blob, has 30 s with its
+    retries. If lost answers keep a long blob from ever getting through, that part is not tested.
+    Large snapshots would fail too, so repeat a failed chunk in the store.
     """
 
     can_fork: ClassVar[bool] = True
@@ -83,7 +91,10 @@ class LogStoreTests:
         """Return a function like that of `create_store`, with a second argument; optional.
 
         That argument, `route(host, port)`, returns the port on 127.0.0.1 of a proxy to a server.
-        The store must connect only to such ports. STORE-12 is skipped without this fixture.
+        The store must connect only to such ports, so turn off any discovery of servers. STORE-12 is
+        skipped without this fixture. For example:
+
+            return lambda name, route: MyStore("127.0.0.1", route(server.host, server.port), name)
         """
         return None
 
