@@ -50,6 +50,13 @@ class BackupTarget(Protocol):
     forked child. Each raises `TargetUnavailableError` if a retry may succeed, and another
     `StorageError` if the target is set up wrongly. None takes an unreachable store for an empty
     one, or returns before the store has the change. No message contains a secret.
+
+    A restore calls `read` from up to eight threads. Under gevent, those threads and the writer's
+    are greenlets, so a call that blocks in native code stops the whole process. Run such a call in
+    gevent's thread pool.
+
+    The optional methods of `SupportsListFrom` and `SupportsBulkDelete` count only if the target
+    defines them itself, and not if it forwards them with `__getattr__`.
     """
 
     @property

@@ -9,10 +9,10 @@ exchanges snapshots and compares the states of nodes. The store only has to keep
     STORE-3: whatever a call has returned is durable, on as many servers as the store promises.
         That includes the records which `read` returns.
     STORE-4: `tail` is linearizable: it covers every record that any call has returned before.
-    STORE-5: a place that the log does not have raises `DataLossError`.
+    STORE-5: an unknown position or tag raises `DataLossError`.
     STORE-6: `trim` deletes no later record; reading deleted ones raises `PurgedError`.
     STORE-7: blobs come back whole, and the manifest changes only by compare-and-swap.
-    STORE-8: a log keeps its identity, and is never made anew for a node that knows one.
+    STORE-8: a log keeps its identity, and is never created again for a node that knows one.
     STORE-9: the nodes that announce themselves see each other.
     STORE-10: `read` sleeps while there is no record, without blocking the event loop, and returns
         a new one within half a second.
@@ -115,6 +115,10 @@ class LogStore(Protocol):
 
     A store may also offer `SupportsGroupTrim`, `SupportsOwnLogHint`, `SupportsPlace` and
     `dengine_sm.log.contract.SupportsHurry`.
+
+    `SharedLog` repeats a failed call every 50 ms, and cancels an attempt only at the log's timeout,
+    30 s by default. It cancels `announce` after 2 s. Each `read` that it has to cancel doubles the
+    limit for later reads, so that a slow link still gets through.
     """
 
     @property

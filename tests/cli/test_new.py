@@ -61,7 +61,7 @@ def test_a_new_plugin_is_found_by_name_and_passes_its_kit(tmp_path, flag):
     assert json.loads((tmp_path / "out.json").read_text())["verdict"] == "passed"
 
 
-def test_a_new_log_is_the_store_of_the_how_to(tmp_path):
+def test_a_new_log_is_the_store_that_the_kit_is_tested_on(tmp_path):
     cli("new", "sqlite-log", "--log", "--directory", str(tmp_path))
 
     assert (tmp_path / "dengine_sm_sqlite_log.py").read_text().endswith(PLUGIN)

@@ -1,4 +1,4 @@
-"""The store of the how-to, and variants of it: some take liberties, the others break a clause."""
+"""The store of `new --log`, and variants: some take liberties, the others break a clause."""
 
 from __future__ import annotations
 
@@ -11,14 +11,30 @@ import time
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from string import Template
 from typing import Any
 
 from dengine_sm import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Identity, LogStore, Member, Place, StoreUnavailableError
 
-PAGE = Path(__file__).parents[2] / "docs" / "howto" / "write-a-log.md"
-PLUGIN = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.S | re.M)[0]
+ROOT = Path(__file__).parents[2]
+PAGE = ROOT / "docs/plugins/logs-and-backup-targets.md"
+
+
+def template_of(kind, name):
+    """Return the module that `dengine-sm new` writes, without its docstring."""
+    text = (ROOT / f"dengine_sm/cli/templates/new/{kind}.py.tmpl").read_text()
+    return Template(text).substitute(name=name).partition('"""\n\n')[2]
+
+
+def block_with(text):
+    """Return the code block of the guide that contains a text."""
+    blocks = re.findall(r"^```py\n(.*?)^```", PAGE.read_text(), re.S | re.M)
+    return next(block for block in blocks if text in block)
+
+
+PLUGIN = template_of("log", "sqlite-log")
 _module: dict[str, Any] = {"__name__": __name__}
 exec(compile(PLUGIN, "sqlite_log.py", "exec", dont_inherit=True), _module)
 SqliteStore = _module["SqliteStore"]

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from conformance.stores import PAGE, Unsynced
+from conformance.stores import Unsynced, template_of
 from conformance.test_doors import run, run_here
 from support.cli import cli
 
@@ -29,8 +29,7 @@ from dengine_sm.conformance._log_store.trial import StoreTrial
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Record, StoreUnavailableError
 
-HOW_TO = PAGE.with_name("write-a-backup-target.md").read_text()
-PLUGIN = re.findall(r"^```python\n(.*?)^```", HOW_TO, re.S | re.M)[0]
+PLUGIN = template_of("backup", "sqlar")
 exec(compile(PLUGIN, "sqlar.py", "exec"), _module := {"__name__": __name__})
 SqliteTarget = _module["SqliteTarget"]
 REPEAT = pytest.mark.exhaustive
@@ -379,7 +378,7 @@ def install(directory, more):
     (directory / "sqlar.py").write_text(PLUGIN + more)
 
 
-def test_a_new_target_is_that_of_the_how_to(tmp_path):
+def test_a_new_target_is_the_one_that_is_tested_here(tmp_path):
     cli("new", "sqlar", "--backup", "--directory", tmp_path)
 
     assert (tmp_path / "dengine_sm_sqlar.py").read_text().endswith(PLUGIN)

@@ -21,6 +21,7 @@ from conformance.stores import (
     Lossy,
     Remote,
     Unsynced,
+    block_with,
 )
 from conformance.test_doors import run, run_here
 from support.polling import skip_time, until_async
@@ -282,7 +283,7 @@ def test_a_log_in_use_is_refused_and_left_as_it_is(tmp_path):
 @pytest.mark.slow
 def test_the_commands_of_the_how_to_pass(tmp_path):
     install(tmp_path)
-    check, conformance = re.findall(r"^dengine-sm .*", PAGE.read_text(), re.M)
+    check, conformance = re.findall(r"^dengine-sm \w+ --log .*", PAGE.read_text(), re.M)
 
     checked = run_here(check, tmp_path)
     finished = run(f"{conformance} --json result.json --report page.html", tmp_path)
@@ -353,7 +354,7 @@ def test_check_lists_the_findings_of_a_store(tmp_path):
     ],
 )
 def test_check_tries_wrong_urls(tmp_path, body, finding):
-    with_urls = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.S | re.M)[1]
+    with_urls = block_with("def url_options")
     install(tmp_path, PLUGIN + with_urls + body)
 
     finished = run_here("dengine-sm check --log sqlite-log", tmp_path)
