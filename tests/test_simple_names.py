@@ -2,16 +2,19 @@
 
 import dataclasses
 import gc
+import io
 import json
 import pickle
 import sqlite3
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import attrs
 import pytest
 from typing_extensions import override
 
 from dengine_sm import Entry, NodeBuilder, NodeConfig, QueryError, SimpleStateMachine
+from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._simple.names import _DECLARED, _READS, _UNMISTAKABLE
 from dengine_sm._simple.runner import RUNNERS
 from dengine_sm.config import NodeSection
@@ -98,6 +101,34 @@ async def test_a_method_that_is_clearly_the_authors_gets_no_warning(tmp_path, ca
     assert (caplog.text, type(vars(Jobs)["start"])) == ("", type(noting))
 
 
+async def test_a_method_that_only_mentions_its_name_and_a_class_is_the_authors(tmp_path):
+    class Cache(Dispatching):
+        kept = ("kept",)
+
+        def flush(self):
+            io.StringIO().flush()
+            super().__init__()
+            self.calls += [*Cache.kept, Notes.snapshot_format]
+
+        def add(self):
+            self.calls.append("added")
+
+    assert await live_through(Cache, tmp_path, b"add") == {"calls": ["added"]}
+
+
+async def test_the_authors_other_threads_see_the_authors_names(tmp_path):
+    class Pooled(Notes):
+        def flush(self):
+            self.start += 1
+
+        def apply(self, command):
+            self.start = 5
+            with ThreadPoolExecutor() as pool:
+                pool.submit(lambda: self.flush()).result()
+
+    assert await live_through(Pooled, tmp_path, b"go") == {"calls": [], "start": 6}
+
+
 @pytest.mark.parametrize("define", [lambda cls: cls, dataclasses.dataclass, attrs.define])
 async def test_an_attribute_may_have_any_name(tmp_path, define):
     @define
@@ -170,7 +201,7 @@ async def test_an_override_on_purpose_is_still_called(tmp_path, caplog):
 
     class Further(Observed):
         def start(self):
-            super().start()
+            super(Further, self).start()  # noqa: UP008 - the other spelling
             called.add("further")
 
     Observed(tmp_path / "other")
@@ -203,7 +234,7 @@ async def test_a_get_that_takes_no_key_is_not_the_nodes(tmp_path):
     machine.start()
 
     with pytest.raises(QueryError, match="has no method get"):
-        machine.get(b"key")
+        Capabilities.of(machine, "queue").get(b"key")
     machine.stop()
 
 

@@ -1,11 +1,12 @@
 """Keeps the author's names apart from the contract's, such as a cache's own `flush`.
 
-The author's code runs in the machine's thread, and the node's code never does. So each name that
-the two could share has two meanings, and the thread of the caller selects one.
+Each name that the two could share has two meanings. This package's code gets the contract's, except
+in the machine's thread, where it only calls the author's methods. All other code gets the author's.
 """
 
 from __future__ import annotations
 
+import dis
 import functools
 import inspect
 import logging
@@ -31,6 +32,8 @@ _COROUTINES = {"apply_chunk", "generate_snapshot_data", "apply_snapshot_from_fil
 _UNMISTAKABLE = {*_COROUTINES, "settings_command", "limit_answers", "destroy_state"}
 _DISPENSABLE = {*_REQUIRED, "prepare"}
 """The node needs no subclass's version of these, unless that is a read or unmistakable."""
+_LOADS_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+_FILLERS = ("EXTENDED_ARG", "PRECALL", "PUSH_NULL")
 _DOUBT = (
     "%s.%s has the name of a method of the contract. The node takes it for the machine's own, and "
     "does not call it. Rename it, or mark it with @typing.override if the node should call it"
@@ -60,7 +63,15 @@ class _SharedName:
         if machine is None or (runner and type(machine) is not self._cls):  # as through `super()`
             return self._of_class(machine, owner)
         if runner and not runner.thread.is_current:
-            return self._of_node(machine, runner)
+            if _is_node_calling():
+                return self._of_node(machine, runner)
+            found = self._of_author(machine, owner, runner)
+            is_read = name in _READS and callable(found) and not _is_ours(found)
+            return _in_thread(runner, found) if is_read else found
+        return self._of_author(machine, owner, runner)
+
+    def _of_author(self, machine: Any, owner: type | None, runner: Runner | None) -> Any:
+        name = self._name
         if self._storage is not None:
             with suppress(AttributeError):
                 return self._storage.__get__(machine, owner)
@@ -87,7 +98,9 @@ class _SharedName:
         return _in_thread(runner, found) if name in _READS and not _is_ours(cls) else found
 
     def __set__(self, machine: Any, value: object) -> None:
-        if (runner := RUNNERS.get(id(machine))) and not runner.thread.is_current:
+        runner = RUNNERS.get(id(machine))
+        # A function from another thread is a test's patch, which is meant for the node too.
+        if runner and not runner.thread.is_current and (callable(value) or _is_node_calling()):
             runner.attributes[self._name] = value
         elif self._storage is not None:
             self._storage.__set__(machine, value)
@@ -95,8 +108,8 @@ class _SharedName:
             vars(machine)[self._name] = value
 
     def __delete__(self, machine: Any) -> None:
-        if (runner := RUNNERS.get(id(machine))) and not runner.thread.is_current:
-            runner.attributes.pop(self._name, None)
+        if (runner := RUNNERS.get(id(machine))) and callable(runner.attributes.get(self._name)):
+            del runner.attributes[self._name]
         elif self._storage is not None:
             self._storage.__delete__(machine)
         elif vars(machine).pop(self._name, _MISSING) is _MISSING:
@@ -132,8 +145,7 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     cls, method = type(machine), _defined_in(owner, name)
     if not (callable(method) or isinstance(method, classmethod | functools.partialmethod)):
         return False
-    in_method, bases = {*_names_in(method)}, {"super", *(one.__name__ for one in cls.__mro__)}
-    if attribute(method, "__override__") or (name in in_method and in_method & bases):
+    if attribute(method, "__override__") or _calls_inherited(method, owner, name):
         return True
     if name in _VALUES:
         return False
@@ -143,7 +155,8 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     if name in _READS | _UNMISTAKABLE:
         return True
     members = _members(one for one in cls.__mro__ if not _is_ours(one))
-    used = {word for other, member in members if other != name for word in _names_in(member)}
+    codes = [code for other, member in members if other != name for code in _code_of(member)]
+    used = {word for code in codes for word in code.co_names}
     if name not in _DISPENSABLE:
         # Released programs rely on such a method, so it counts unless the machine may call it.
         in_module = attribute(sys.modules.get(owner.__module__), "__dict__") or ()
@@ -155,13 +168,35 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     return False
 
 
-def _names_in(member: Any) -> Iterator[str]:
-    """Yield the globals and the attributes that the code of a method names."""
+def _calls_inherited(method: object, owner: type, name: str) -> bool:
+    """Tell whether a method has `super().name` or `Base.name`."""
+    bases = {one.__name__ for one in owner.__mro__[1:]}
+    for code in _code_of(method):
+        steps = [one for one in dis.get_instructions(code) if one.opname not in _FILLERS]
+        for at, step in enumerate(steps):
+            if step.argval == name and step.opname in _LOADS_ATTRIBUTE:
+                before = steps[at - 1]
+                # Before Python 3.12, `super` is called as any function: its arguments follow it.
+                is_super = (
+                    before.opname == "CALL" and steps[at - 2 - before.argval].argval == "super"
+                )
+                if is_super or step.opname == "LOAD_SUPER_ATTR" or before.argval in bases:
+                    return True
+    return False
+
+
+def _code_of(member: Any) -> Iterator[CodeType]:
+    """Yield the code of a method, and that of the functions within it."""
     code = attribute(inspect.unwrap(attribute(member, "fget") or member), "__code__") or member
     if isinstance(code, CodeType):
-        yield from (*code.co_names, *code.co_freevars)
+        yield code
         for inner in code.co_consts:
-            yield from _names_in(inner)
+            yield from _code_of(inner)
+
+
+def _is_node_calling() -> bool:
+    """Tell whether this package's code has used the attribute that calls this function."""
+    return str(sys._getframe(2).f_globals.get("__name__")).startswith("dengine_sm.")
 
 
 def _in_thread(runner: Runner, read: Callable[..., object]) -> Callable[..., object]:
@@ -181,8 +216,8 @@ def _is_defined(value: object) -> bool:
     return value is not _MISSING
 
 
-def _is_ours(cls: type) -> bool:
-    return cls.__module__ in ("dengine_sm._simple", "dengine_sm.contract")
+def _is_ours(defined: object) -> bool:
+    return attribute(defined, "__module__") in ("dengine_sm._simple", "dengine_sm.contract")
 
 
 def _bound(value: Any, machine: object, owner: type | None) -> Any:
