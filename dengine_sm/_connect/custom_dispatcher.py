@@ -20,9 +20,12 @@ from dengine_sm._connect.dispatcher import Dispatcher
 from dengine_sm._connect.router import FINISH_S
 from dengine_sm._connect.unreachable_log import add_cause
 from dengine_sm._connect.waiters import Deadlines, Waiter, tell
+from dengine_sm._simple.thread import Reply
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, NotRunningError, QueryError
+from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._reads import Asked
 
 _SOCKETS = 32
 """So many queries use the command socket at a time; others go through the router."""
@@ -108,7 +111,7 @@ class CustomDispatcher(Dispatcher):
         if node := self.hosting and self.hosting.node:
             self._asking.add(waiter := queue.SimpleQueue[Any]())
             try:
-                core_of(node).reads.begin_query(query, waiter.put)
+                self._begin(node, query, waiter, waiter.put)
                 outcome = waiter.get(timeout=self._limit_s)
             except queue.Empty:
                 raise self._own(too_late(self.router.timeout_s, False)) from None
@@ -128,7 +131,7 @@ class CustomDispatcher(Dispatcher):
         if node := self.hosting and self.hosting.node:
             self._asking.add(waiter := asyncio.get_running_loop().create_future())
             try:
-                core_of(node).reads.begin_query(query, lambda one: tell([(waiter, one)]))
+                self._begin(node, query, waiter, lambda one: tell([(waiter, one)]))
                 if (outcome := await self._deadlines.wait(waiter)) is None:
                     raise self._own(too_late(self.router.timeout_s, False))
             finally:
@@ -139,6 +142,9 @@ class CustomDispatcher(Dispatcher):
             return outcome
         work = self._repeat(query, outcome, began_s)
         return await self.run_async(work, self.router.timeout_s, False, began_s)
+
+    def _begin(self, node: Node, query: bytes, waiter: Waiter, reply: Reply) -> None:
+        core_of(node).reads.begin_query(Asked(query, reply, lambda: waiter in self._asking))
 
     def _socket_for_query(self) -> CommandClient | None:
         # The router sends the first query to each host, because the election has a say in that.

@@ -132,11 +132,13 @@ class CustomRouter(Router):
     async def wait_for_change(self, query: bytes, answer: bytes) -> None:
         """Return when a query may have another answer, also in the hosting process."""
         try:
-            await wait_for_other(self.client.servers, query, answer)
-        except ClientError:  # the next query waits for a node; one of 0.5.0 has no such stream
-            await asyncio.sleep(_WATCH_PAUSE_S)
-        if self._is_closing:
-            raise failure("the connection was closed", "CLOSED", is_known=True)
+            try:
+                await wait_for_other(self.client.servers, query, answer)
+            except ClientError:  # the next query waits for a node; one of 0.5.0 has no such stream
+                await asyncio.sleep(_WATCH_PAUSE_S)
+        finally:
+            if self._is_closing:  # also if that has cancelled the wait
+                raise failure("the connection was closed", "CLOSED", is_known=True)
 
     def _route(self, is_known: bool) -> Node | None:
         election = self.election

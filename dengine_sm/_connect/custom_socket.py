@@ -21,6 +21,7 @@ from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._proposer import Proposer
+from dengine_sm.node._reads import Asked
 from dengine_sm.node._session_table import Refusal
 from dengine_sm.server._http import brief_text
 
@@ -100,7 +101,8 @@ class CustomServer(CommandServer):
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(self._answer, outcome)
 
-        core_of(self._node).reads.begin_query(query, reply)
+        asked = Asked(query, reply, lambda: not self._transport.is_closing())
+        core_of(self._node).reads.begin_query(asked)
 
     def _answer(self, outcome: object) -> None:
         if isinstance(outcome, bytes) and len(outcome) < MOST_BYTES:

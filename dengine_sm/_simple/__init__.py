@@ -61,8 +61,8 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     Attributes that are `sqlite3` connections are committed after `__init__`, `load` and each
     command, and rolled back after `Rejected` and `query`.
 
-    All other names are the subclass's own, also those of the contract, such as `flush`, and
-    `vars(self)` has only its attributes. The node calls its version of a contract's method if that
+    A subclass may use the names of the contract's other methods, such as `flush`, for its own ends,
+    and `vars(self)` has only its attributes. The node calls its version of such a method if that
     calls `super()`, or is marked with `@typing.override`.
 
     `snapshot_format` is the machine's version, and `"ClassName/1"` by default.
@@ -181,10 +181,12 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         await runner.thread.run(partial(runner.load, metadata, snapshot_path))
 
 
-def begin_query(handle_query: Any, query: bytes, reply: Reply) -> None:
+def begin_query(
+    handle_query: Any, query: bytes, reply: Reply, is_wanted: Callable[[], bool]
+) -> None:
     """Queue a query for the thread of a machine, given a method for which `has_thread` holds."""
     runner = RUNNERS[id(handle_query.__self__)]
-    runner.thread.begin(partial(runner.answer, query), reply)
+    runner.thread.begin(lambda: runner.answer(query) if is_wanted() else None, reply)
 
 
 def has_thread(handle_query: object) -> bool:

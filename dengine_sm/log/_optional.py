@@ -120,6 +120,9 @@ class SupportsVersions(Protocol):
     async def other_nodes(self) -> set[str]:
         """Ask which other nodes are live."""
 
+    async def is_any_alive(self, names: set[str]) -> bool:
+        """Tell whether one of these answers, and so was not killed a moment ago."""
+
     async def version_entries(self) -> dict[int, Change]:
         """Read to the end; return the version entries, by the index of the entry before each."""
 
@@ -177,6 +180,9 @@ class SupportsDuties(Protocol):
 
     async def other_nodes(self) -> set[str]:
         """Ask which other nodes are live."""
+
+    async def is_any_alive(self, names: set[str]) -> bool:
+        """Tell whether one of these answers, and so was not killed a moment ago."""
 
     async def request_own_snapshot(self) -> None:
         """Store a mark that the other nodes skip."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
-from typing import TypeVar, cast
+from typing import NamedTuple, TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loop_guard import require_loop, running_loop, settle
@@ -40,6 +40,16 @@ _AT_ONCE_S = 0.1
 """A read that fails later than this has waited for something, and would block the event loop."""
 
 logger = logging.getLogger("dengine_sm.node")
+
+
+class Asked(NamedTuple):
+    """A custom machine's query on its way."""
+
+    query: bytes
+    reply: Reply
+    """Gets the answer or an error."""
+    is_wanted: Callable[[], bool]
+    """Tells whether its caller still waits; a machine's thread skips it otherwise."""
 
 
 def contained(query: Callable[[A], T], argument: A) -> T:
@@ -177,55 +187,55 @@ class Reads:
 
         return await self.run(consistency, read, is_query=True)
 
-    def begin_query(self, query: bytes, reply: Reply) -> None:
-        """Begin a linearizable `query_bytes` from any thread; `reply` gets the answer or an error.
+    def begin_query(self, asked: Asked) -> None:
+        """Begin a linearizable `query_bytes` from any thread.
 
         The query of a machine with a thread of its own goes straight there, and so does its answer.
         """
         try:
             can = self._running()
             if has_thread(can.handle_query) and self.is_current():
-                self._hand_over(query, reply, can)
+                self._hand_over(asked, can)
             else:
-                self._in_loop(self._begin_when_current, query, reply, can)
+                self._in_loop(self._begin_when_current, asked, can)
         except (NotRunningError, CorruptionError) as exc:
-            reply(exc)
+            asked.reply(exc)
 
-    def _begin_when_current(self, query: bytes, reply: Reply, can: Capabilities) -> None:
+    def _begin_when_current(self, asked: Asked, can: Capabilities) -> None:
         def after(barrier: asyncio.Future[None]) -> None:
             try:
                 barrier.result()
-                self._hand_over(query, reply, self._running())
+                self._hand_over(asked, self._running())
             except Exception as exc:
-                reply(exc)
+                asked.reply(exc)
 
         try:
             if has_thread(can.handle_query) and (barrier := self.next_barrier()):
                 barrier.add_done_callback(after)
             else:
-                self._answer_later(query, reply, can)
+                self._answer_later(asked, can)
         except NotRunningError as exc:
-            reply(exc)
+            asked.reply(exc)
 
-    def _hand_over(self, query: bytes, reply: Reply, can: Capabilities) -> None:
+    def _hand_over(self, asked: Asked, can: Capabilities) -> None:
         def checked(outcome: object) -> None:
             if isinstance(outcome, CorruptionError):
-                self._in_loop(self._answer_later, query, reply, can, outcome)
+                self._in_loop(self._answer_later, asked, can, outcome)
             else:
-                reply(outcome)
+                asked.reply(outcome)
 
-        begin_query(can.handle_query, query, checked)
+        begin_query(can.handle_query, asked.query, checked, asked.is_wanted)
 
     def _answer_later(
-        self, query: bytes, reply: Reply, can: Capabilities, damage: CorruptionError | None = None
+        self, asked: Asked, can: Capabilities, damage: CorruptionError | None = None
     ) -> None:
         async def answer() -> None:
             try:
                 if damage is not None:
                     await self._applier.repair(damage, can.machine)
-                reply(await self.query_bytes(ReadConsistency.LINEARIZABLE, query))
+                asked.reply(await self.query_bytes(ReadConsistency.LINEARIZABLE, asked.query))
             except Exception as exc:
-                reply(exc)
+                asked.reply(exc)
 
         self._answering.add(task := asyncio.create_task(answer()))
         task.add_done_callback(self._answering.discard)

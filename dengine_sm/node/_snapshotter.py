@@ -556,9 +556,9 @@ class Snapshotter:
         if not self._log.is_shared:  # whose servers have the history
             with storage_errors(self._store.directory, "read"):
                 count = self.kept_count(self._starts(listed), is_extra=is_interim)
-        if count <= len(listed):
-            if index := await in_thread(self._store.keep, LEAST, listed[count - 1]):
-                await self._log.purge(self.purgeable(index))
+        oldest = listed[count - 1] if count <= len(listed) else None
+        if oldest and (index := await in_thread(self._store.keep, LEAST, oldest)):
+            await self._log.purge(self.purgeable(index))
         self._manager.forget_answers(self.previous_index)
 
     def _starts(self, listed: Sequence[PublishedSnapshot]) -> Iterator[tuple[float, int]]:

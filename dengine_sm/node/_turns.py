@@ -72,11 +72,14 @@ class Turns:
                     return True
         return False
 
-    async def leave(self) -> list[bool]:
+    async def leave(self) -> dict[str, bool]:
         """Say that this host stops; tell of each that remains whether it has the same format."""
         if (log := self.log) is None:
-            return []
+            return {}
         await log.tell_duty(Duty(self._format, Activity.STOPS))
         live = await log.other_nodes()
-        duties = [one for name, one in log.duties().items() if name in live]
-        return [one.format == self._format for one in duties if one.activity != Activity.STOPS]
+        return {
+            name: duty.format == self._format
+            for name, duty in log.duties().items()
+            if name in live and duty.activity != Activity.STOPS
+        }

@@ -121,11 +121,12 @@ class Upgrade:
             await self._applier.wait_applied(self._shared.last_log_id.index)
         if await self._snapshotter.is_current():
             return
-        remaining = hosts + waiting_workers()
-        if remaining and all(remaining):
-            self.is_left_to_worker = not hosts
-        else:
-            await self._snapshotter.take_last()
+        workers, log = waiting_workers(), self._log
+        if all([*hosts.values(), *workers]):
+            self.is_left_to_worker = bool(workers)
+            if workers or (log is not None and await log.is_any_alive({*hosts})):
+                return
+        await self._snapshotter.take_last()
 
     async def before_replay(self) -> None:
         """Have live nodes hand their state over, so that this code applies none of their commands.
@@ -138,7 +139,7 @@ class Upgrade:
             return
         self._asked_for.add(versions.current)
         # Without them, the replay comes first: if it fails, the old version still starts.
-        if not await log.other_nodes():
+        if not await log.is_any_alive(await log.other_nodes()):
             return
         index = await self._before_next_entry(log)
         if not index and versions.can_take_over:  # a later record may have named the version

@@ -113,6 +113,19 @@ async def test_each_async_call_has_its_own_deadline(data, gated):
         assert (type(early.exception()), await late) == (ClientError, b"1")
 
 
+async def test_a_cancelled_query_that_has_not_begun_is_skipped(data, gated):
+    async with connect_async(gated, data) as one:
+        queries = [asyncio.create_task(one.query(query)) for query in (b"wait", b"late")]
+        await until_async(gated.entered.is_set)
+
+        queries[1].cancel()
+        await asyncio.wait(queries[1:])
+        gated.gate.set()
+
+        assert await queries[0] == await one.query(b"total")
+        assert b"late" not in gated.queries
+
+
 def test_a_connection_keeps_no_event_loop_alive(data):
     async def call():
         await one.execute(b"add 1")
@@ -250,7 +263,7 @@ async def test_an_async_watch_ends_with_an_error_or_a_close(data):
 
         with pytest.raises(QueryError, match="ZeroDivisionError"):
             await waiting[0]
-    with pytest.raises(ClientError, match="closed"):
+    with pytest.raises(ClientError, match=r"^the connection was closed$"):
         await waiting[1]
     assert not one._opener.stays_open()
 

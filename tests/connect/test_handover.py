@@ -1,5 +1,6 @@
 """What it costs when the worker that hosts a custom machine stops, and another one waits."""
 
+import multiprocessing
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -165,6 +166,18 @@ def test_a_client_or_edited_code_is_no_reason_to_skip_the_snapshot(data, opened,
 
         assert calls[0] == "save"
         waiting.close()
+
+
+def test_a_worker_of_a_pool_is_no_reason_either(data, opened, machine, calls, monkeypatch):
+    (host := opened(machine, data)).execute(b"add 1")
+    with monkeypatch.context() as patch:  # a pool terminates its workers
+        patch.setitem(multiprocessing.current_process()._config, "daemon", True)
+        opened(machine, data)
+    calls.clear()
+
+    host.close()
+
+    assert calls[0] == "save"
 
 
 def test_a_standby_runs_the_loaders_trial_once(data, machine, monkeypatch):

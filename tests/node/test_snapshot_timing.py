@@ -289,6 +289,23 @@ async def test_only_the_last_host_takes_a_snapshot_at_its_stop(start, machine, i
     assert (saved_by(machine), await published(visitor)) == (["b"], [1])
 
 
+async def kill(node):
+    """Crash, and stay among the members for the store's few seconds."""
+    core_of(node).log.store.close = super(Prompt, core_of(node).log.store).close
+    await crash(node)
+
+
+@pytest.mark.slow
+async def test_a_host_that_was_just_killed_is_left_no_snapshot(start, machine):
+    killed, last = [await start(name, machine) for name in "ab"]
+    await last.propose(b"add 1")
+    await kill(killed)
+
+    await last.stop()
+
+    assert saved_by(machine) == ["b"]
+
+
 async def test_a_host_that_begins_at_a_snapshot_learns_who_remains(start, machine):
     service = await start("service", machine)
     await service.propose(b"add 1")
@@ -362,10 +379,11 @@ async def test_a_new_node_replays_if_the_old_one_dies_in_the_handover(start, cap
     assert "are replayed by 'wallet/2'" in caplog.text
 
 
-async def test_a_replay_that_fails_without_live_nodes_leaves_the_old_version(start):
+@pytest.mark.parametrize("end", [crash, pytest.param(kill, marks=pytest.mark.slow)])
+async def test_a_replay_that_fails_without_live_nodes_leaves_the_old_version(start, end):
     old = await start("old", wallet(1))
     await old.propose(b"7")
-    await crash(old)
+    await end(old)
 
     with pytest.raises(ZeroDivisionError):
         await start("new", wallet(2, accepts=lambda *_: 1 / 0))
