@@ -66,6 +66,18 @@ def find_examples(trial: Trial) -> list[Example]:
     return [example for _, example in sorted(ranked, key=lambda pair: pair[0])]
 
 
+def by_kind(commands: Sequence[bytes]) -> list[list[bytes]]:
+    """Group the distinct commands by their most frequent label, which is usually the verb."""
+    labels = {command: _labels(command, fields_of(command)) for command in dict.fromkeys(commands)}
+    counts = Counter(label for command in commands for label in labels[command])
+    kinds: dict[Any, list[bytes]] = {}
+    for command in labels:
+        kind = max(labels[command], key=counts.__getitem__, default=None)
+        # Rare ones share a group, or random bytes would be most of the kinds.
+        kinds.setdefault(kind if counts[kind] > len(commands) / 50 else None, []).append(command)
+    return [*kinds.values()]
+
+
 def _labels(command: bytes, fields: Sequence[CommandField]) -> list[Any]:
     """Return the parts of a command that may name its kind."""
     if not fields or fields[0].form in ("word", "raw"):

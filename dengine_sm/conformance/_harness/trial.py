@@ -21,7 +21,7 @@ from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
 from dengine_sm._base.signatures import offered
-from dengine_sm.conformance._fuzz.example_commands import Example, at_once, find_examples
+from dengine_sm.conformance._fuzz.example_commands import Example, at_once, by_kind, find_examples
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.findings import Finding, shown
@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
 
-_WAITS_MS = st.sampled_from([0, 0, 0, 1, 9, 10, 1000, 3_600_000])
+_WAITS_MS = (0, 0, 0, 1, 9, 10, 1000, 3_600_000)
 MOST_FINDINGS = 10
 _SMALL_BYTES = 4096
 _SLOW_READ_S = 0.002
@@ -66,6 +66,7 @@ class Trial(BaseTrial):
         """The time to look for a shorter history, for each finding."""
         self._numbers = itertools.count(1)
         self._server = server
+        self._seeded: dict[int, ForkServer] = {}
         self._processes: list[Process] = []
         self._states: set[Path] = set()
 
@@ -135,6 +136,8 @@ class Trial(BaseTrial):
 
     def discard(self) -> None:
         """Destroy every state, also what it has on a database server, and remove all files."""
+        if self._states and self.unstarted is not None and not destroy_method(self.unstarted):
+            self._states.clear()  # constructing a machine for each would slow the long searches
         while self._states:
             with suppress(Exception):  # the machine may be broken, or its files damaged
                 if destroy := destroy_method(self.subject.create(self._states.pop())):
@@ -142,16 +145,22 @@ class Trial(BaseTrial):
         for path in self.root.iterdir():
             shutil.rmtree(path, ignore_errors=True)
 
-    def spawn(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
+    def spawn(
+        self, function: Callable[..., Iterator[Any]], *args: Any, hash_seed: int = 1
+    ) -> Process:
         """Run `function(subject, *args)` in another process, which ends with the check.
 
         Each argument that is a path is the directory of a state. The check is skipped if another
-        process cannot load the subject.
+        process cannot load the subject. Each further `hash_seed` takes the start of an interpreter.
         """
         if self.subject.load is None:
             not_tested("another process cannot call open_state_machine", LOAD_REMEDY)
         self._states.update(one for one in args if isinstance(one, Path))
-        process = self._server(self.subject.load).start(function, *args)
+        server = self._server(self.subject.load)
+        if hash_seed != 1 and hash_seed not in self._seeded:
+            self._seeded[hash_seed] = ForkServer(self.subject.load, hash_seed=hash_seed)
+            self._seeded[hash_seed].timeout_s = server.timeout_s
+        process = self._seeded.get(hash_seed, server).start(function, *args)
         self._processes.append(process)
         return process
 
@@ -159,6 +168,8 @@ class Trial(BaseTrial):
         """Kill the processes that still run, and then discard all states."""
         for process in self._processes:
             process.kill()
+        while self._seeded:
+            self._seeded.popitem()[1].close()
         self.discard()
 
     @contextmanager
@@ -194,6 +205,23 @@ class Trial(BaseTrial):
             return drawn
         # Within one history, hypothesis repeats a few kinds of command, so add single ones.
         return drawn + _drawn(self.workload.commands, 200, self.seed)
+
+    @functools.cached_property
+    def kinds(self) -> list[list[bytes]]:
+        """The distinct ones of `commands`, grouped by their verbs."""
+        return by_kind(self.commands)
+
+    def mixed(self, *sizes: int) -> Chunks:
+        """Return chunks of these sizes, each with its own odds for the kinds of command.
+
+        With fixed odds, a command that deletes would keep every state small.
+        """
+        rng, chunks = self.rng, []
+        for size in sizes:
+            weights = [rng.expovariate(1) ** 2 for _ in self.kinds]
+            first, *rest = map(rng.choice, rng.choices(self.kinds, weights, k=size))
+            chunks.append([(first, rng.choice(_WAITS_MS)), *((one, 0) for one in rest)])
+        return chunks
 
     @functools.cached_property
     def examples(self) -> list[Example]:
@@ -270,7 +298,7 @@ class Trial(BaseTrial):
 
 @functools.lru_cache(maxsize=16)
 def _histories(commands: SearchStrategy[bytes]) -> SearchStrategy[Chunks]:
-    entries = st.tuples(commands, _WAITS_MS)
+    entries = st.tuples(commands, st.sampled_from(_WAITS_MS))
     return st.lists(st.lists(entries, min_size=1, max_size=12), min_size=1, max_size=12)
 
 
