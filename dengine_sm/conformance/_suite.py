@@ -70,7 +70,10 @@ class Fixtures:
         if subject.load:
             conformance_server(subject.load)  # gets ready while the first checks do without
         option = request.config.getoption
-        name, options = option("--state-machine"), option("--state-machine-option")
+        name, options = (
+            option("--dengine-sm-state-machine"),
+            option("--dengine-sm-state-machine-option"),
+        )
         plugin = [name, *(f"--option={one}" for one in options)] if name else []
         plugin += [f"--earlier={one}" for one in places]
         profile, seed = profile_and_seed(request)

@@ -81,7 +81,7 @@ class TargetAgent(Agent):
         return await asyncio.to_thread(_result, self._target.target, method, *arguments)
 
     async def in_outage(self, codes: list[int], duration_s: float, *call: Any) -> Any:
-        """Call the target while its store is out of reach; None for an error that claims no fact."""
+        """Call the target while its store is unreachable; None for an error that claims no fact."""
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         restore = partial(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         timer = asyncio.get_running_loop().call_later(duration_s, restore)

@@ -10,11 +10,11 @@ from dengine_sm.conformance._log_store.trial import random_name
 
 
 class TestTarget(BackupTargetTests):
-    """The checks over the target that `--backup-target` names."""
+    """The checks over the target that `--dengine-sm-backup-target` names."""
 
     @pytest.fixture
     def open_backup_target(self, request: pytest.FixtureRequest) -> Open:
         """Return a function that opens backups whose names begin with a new scratch name."""
-        url, stem = request.config.getoption("--backup-target"), random_name()
+        url, stem = request.config.getoption("--dengine-sm-backup-target"), random_name()
         request.node.user_properties.append(("scratch_backups", [f"{stem}*"]))
         return lambda name: open_scratch(url, stem + name)

@@ -66,14 +66,16 @@ class _LifeTests:
         trial = BaseTrial(profile, tmp_path_factory.mktemp("nodes"), seed)
         if clause := _CLAUSES.get(request.node.originalname):
             self._is_own_check = True
-            url = request.config.getoption("--backup-target", "")
+            url = request.config.getoption("--dengine-sm-backup-target", "")
             trial.report_to(request, clause, ["--backup", without_secrets(url, url)] if url else [])
         return trial
 
     def test_a_restored_node_equals_its_twin(
         self, open_backup_target: Open, _trial: BaseTrial, request: pytest.FixtureRequest
     ) -> None:
-        hide = partial(without_secrets, url=request.config.getoption("--backup-target", "") or "")
+        hide = partial(
+            without_secrets, url=request.config.getoption("--dengine-sm-backup-target", "") or ""
+        )
         with _trial.judging("RESTORE"):
             asyncio.run(check_life(_trial, open_backup_target, hide))
 

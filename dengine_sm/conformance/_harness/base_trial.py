@@ -73,12 +73,12 @@ class BaseTrial:
             command += ["-k", request.node.name]
         else:
             test = f"{os.path.relpath(request.path)}::{request.node.nodeid.partition('::')[2]}"
-            command = ["pytest", test, f"--conformance-profile={self.profile}"]
+            command = ["pytest", test, f"--dengine-sm-profile={self.profile}"]
         command += [f"--hypothesis-seed={self.seed}"] if self.seed else []
         self._reproduce = shlex.join(command)
         self.properties = request.node.user_properties
         self.properties += [("clause", clause), ("reproduce", self._reproduce)]
-        if limit_s := request.config.getoption("--conformance-timeout", None):
+        if limit_s := request.config.getoption("--dengine-sm-timeout", None):
             ended = threading.Event()
             watch = threading.Thread(target=self._watch, args=(request, clause, limit_s, ended))
             watch.start()
@@ -133,8 +133,8 @@ class BaseTrial:
 def profile_and_seed(request: pytest.FixtureRequest) -> tuple[str, int | str]:
     """Return what pytest's options ask for; the seed is 0 unless one was given."""
     option = request.config.getoption
-    seed = option("--hypothesis-seed", None) or option("--conformance-seed", None) or 0
-    return option("--conformance-profile", "quick"), seed
+    seed = option("--hypothesis-seed", None) or option("--dengine-sm-seed", None) or 0
+    return option("--dengine-sm-profile", "quick"), seed
 
 
 def refuse_replacing(cls: type, checks: Iterable[str]) -> None:

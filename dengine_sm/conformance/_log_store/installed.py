@@ -9,10 +9,12 @@ from dengine_sm.conformance._log_store.suite import LogStoreTests
 
 
 class TestLog(LogStoreTests):
-    """The checks over the log that `--commit-log` names."""
+    """The checks over the log that `--dengine-sm-commit-log` names."""
 
     @pytest.fixture
     def store_subject(self, request: pytest.FixtureRequest) -> StoreSubject:
         """Return its store."""
         option = request.config.getoption
-        return installed_store(option("--commit-log"), option("--commit-log-option"))
+        return installed_store(
+            option("--dengine-sm-commit-log"), option("--dengine-sm-commit-log-option")
+        )

@@ -110,8 +110,8 @@ class LogStoreTests:
             store_subject = attrs.evolve(store_subject, create_routed=routed)
         trial = StoreTrial(store_subject, profile, tmp_path / "nodes", seed)
         plugin = []
-        if name := request.config.getoption("--commit-log"):
-            options = shown_options(request.config.getoption("--commit-log-option"))
+        if name := request.config.getoption("--dengine-sm-commit-log"):
+            options = shown_options(request.config.getoption("--dengine-sm-commit-log-option"))
             plugin = ["--log", name, *(f"--option={key}={one}" for key, one in options.items())]
         trial.report_to(request, clause, plugin)
         trial.properties.append(("scratch_logs", trial.names))
