@@ -190,10 +190,12 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         await runner.thread.run(partial(runner.load, metadata, snapshot_path))
 
 
-def begin_query(handle_query: Any, query: bytes, reply: Reply) -> None:
+def begin_query(
+    handle_query: Any, query: bytes, reply: Reply, is_wanted: Callable[[], bool]
+) -> None:
     """Queue a query for the thread of a machine, given a method for which `has_thread` holds."""
     runner = RUNNERS[id(handle_query.__self__)]
-    runner.thread.begin(partial(runner.answer, query), reply)
+    runner.thread.begin(lambda: runner.answer(query) if is_wanted() else None, reply)
 
 
 def has_thread(handle_query: object) -> bool:
