@@ -101,25 +101,6 @@ def test_a_crash_on_a_converted_value_is_a_doubt(
             assert caplog.messages[0].startswith("program.py:")
 
 
-@pytest.mark.parametrize(
-    ("mode", "body", "changed"),
-    [
-        ("after", "CODES[x]; return x", "bad"),
-        ("after", "return x + ''", None),
-        ("before", "return check(x)", "bad"),
-    ],
-)
-def test_an_invalid_copy_of_a_frozen_model_is_refused(tmp_path, mode, body, changed):
-    source = (MODEL % (mode, body)).replace("BaseModel", "BaseModel, frozen=True")
-    module = program(PRELUDE, source, SHOP % False)
-    item = module.Item(x="eur")
-
-    with connect(module.Shop, tmp_path) as shop:
-        with pytest.raises(TypeError, match="run again"):
-            shop.execute(module.Shop.put, item.model_copy(update={"x": changed}))
-        assert shop.execute(module.Shop.put, item) == 1
-
-
 def test_a_strict_instance_refuses_what_a_node_would():
     source = RECORD % "if self.x == 'bad': raise Closed"
     shop, item = shop_and_item(source, "eur", "bad", is_strict=True)

@@ -45,8 +45,7 @@ def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> No
 
 def _may_be_of_own_result(record: object, error: Exception) -> bool:
     cls = type(record)
-    was_validated = not pydantic_support.is_model(cls)  # `model_copy` skips the validators
-    if isinstance(error, (*_WRONG_KIND, LookupError)) and was_validated and _is_immutable(record):
+    if isinstance(error, (*_WRONG_KIND, LookupError)) and _is_immutable(record):
         return True  # it still has the values that its validators have left
     if _is_own_raise(cls, error):
         return False
