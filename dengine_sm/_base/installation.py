@@ -42,7 +42,7 @@ def installed_entry_points(group: str) -> EntryPoints:
 @lru_cache(maxsize=1)
 def _entry_points(group: str, _cache_key: object) -> EntryPoints:
     points = [EntryPoint(name, "dengine_sm.builtin", group) for name in _BUILT_IN]
-    seen = {"dengine_sm"}  # earlier releases have entry points for the built-ins
+    seen = {"dengine_sm"}  # its own entry points are those of the built-ins
     for distribution, own in _by_precedence(group):
         if (name := _name_and_version(distribution)[0]) in seen:
             continue
