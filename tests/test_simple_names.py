@@ -108,6 +108,7 @@ async def test_a_method_that_only_mentions_its_name_and_a_class_is_the_authors(t
         def flush(self):
             io.StringIO().flush()
             super().__init__()
+            self.object.flush()
             self.calls += [*Cache.kept, Notes.snapshot_format]
 
         def add(self):
@@ -174,14 +175,15 @@ async def test_the_base_class_keeps_nothing_in_the_machine(tmp_path, cls):
 async def test_an_override_on_purpose_is_still_called(tmp_path, caplog):
     called = set()
 
-    class Observed(Notes):
-        def start(self):
-            called.add("start")
-            super().start()
-
+    class Stopping:
         def stop(self):
             called.add("stop")
             SimpleStateMachine.stop(self)
+
+    class Observed(Stopping, Notes):
+        def start(self):
+            called.add("start")
+            super().start()
 
         @override
         def flush(self):
@@ -201,7 +203,7 @@ async def test_an_override_on_purpose_is_still_called(tmp_path, caplog):
 
     class Further(Observed):
         def start(self):
-            super(Further, self).start()  # noqa: UP008 - the other spelling
+            super(type(self), self).start()
             called.add("further")
 
     Observed(tmp_path / "other")

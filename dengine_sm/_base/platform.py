@@ -144,3 +144,9 @@ def _prctl(option: int, value: int) -> Callable[[], object]:
 @cache
 def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None)
+
+
+def is_daemonic() -> bool:
+    """Tell whether this process ends without a clean stop, as a worker of a `Pool` does."""
+    module = sys.modules.get("multiprocessing")
+    return module is not None and bool(module.current_process().daemon)

@@ -13,6 +13,7 @@ import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import pairwise
 from types import CodeType
 from typing import Any
 
@@ -145,7 +146,9 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     cls, method = type(machine), _defined_in(owner, name)
     if not (callable(method) or isinstance(method, classmethod | functools.partialmethod)):
         return False
-    if attribute(method, "__override__") or _calls_inherited(method, owner, name):
+    if attribute(method, "__override__") or _calls_inherited(
+        method, {*cls.__mro__} - {owner}, name
+    ):
         return True
     if name in _VALUES:
         return False
@@ -168,21 +171,24 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     return False
 
 
-def _calls_inherited(method: object, owner: type, name: str) -> bool:
-    """Tell whether a method has `super().name` or `Base.name`."""
-    bases = {one.__name__ for one in owner.__mro__[1:]}
+def _calls_inherited(method: object, others: Iterable[type], name: str) -> bool:
+    """Tell whether a method has `super().name`, or `Base.name` for one of some other classes."""
+    bases = {one.__name__ for one in others if hasattr(one, name)}
     for code in _code_of(method):
         steps = [one for one in dis.get_instructions(code) if one.opname not in _FILLERS]
-        for at, step in enumerate(steps):
-            if step.argval == name and step.opname in _LOADS_ATTRIBUTE:
-                before = steps[at - 1]
-                # Before Python 3.12, `super` is called as any function: its arguments follow it.
-                is_super = (
-                    before.opname == "CALL" and steps[at - 2 - before.argval].argval == "super"
-                )
-                if is_super or step.opname == "LOAD_SUPER_ATTR" or before.argval in bases:
-                    return True
+        super_lines = {_line_of(one) for one in steps if one.argval == "super"}
+        for before, step in pairwise(steps):
+            # Before Python 3.12, `super` is called as any other function is.
+            is_super = before.opname == "CALL" and _line_of(before) in super_lines
+            if step.argval != name or step.opname not in _LOADS_ATTRIBUTE:
+                continue
+            if is_super or step.opname == "LOAD_SUPER_ATTR" or before.argval in bases:
+                return True
     return False
+
+
+def _line_of(step: dis.Instruction) -> int | None:
+    return step.positions.lineno if step.positions else None
 
 
 def _code_of(member: Any) -> Iterator[CodeType]:

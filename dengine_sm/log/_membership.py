@@ -96,24 +96,26 @@ class Membership:
             if node not in (*mark.told, *mark.skipped_by)
         ]
 
-    async def _ask_all(self) -> float:
-        """Begin a roll call; return when the nodes that are gone will have ceased to be members."""
+    async def _ask_all(self) -> None:
         question = pack_roll_call(self._client.metadata.node, is_question=True)
         await self._follower.tell(question, outlasts_apply=False)
-        return time.monotonic() + _ROLL_CALL_S
 
-    async def is_any_alive(self, names: set[str]) -> bool:
-        """Tell whether one of some members answers, or stays a member; it may have been killed."""
-        deadline_s = await self._ask_all()
-        while not names & self._follower.decoder.roll_call and time.monotonic() < deadline_s:
-            if not names & {one.name for one in await self._client.members()}:
+    async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
+        """Tell whether one of some members answers in time; they may have been killed."""
+        await self._ask_all()
+        deadline_s = time.monotonic() + limit_s
+        while not names & self._follower.decoder.roll_call:
+            members = {one.name for one in await self._client.members()}
+            if not names & members or time.monotonic() > deadline_s:
                 return False
             await asyncio.sleep(PAUSE_S)
         return True
 
     async def call_roll(self) -> None:
         """Raise `CommitLogError` unless all live nodes answer that they read envelopes."""
-        client, follower, deadline_s = self._client, self._follower, await self._ask_all()
+        client, follower = self._client, self._follower
+        await self._ask_all()
+        deadline_s = time.monotonic() + _ROLL_CALL_S
         while silent := {one.name for one in await client.members()} - follower.decoder.roll_call:
             if time.monotonic() > deadline_s:
                 raise CommitLogError(

@@ -120,8 +120,8 @@ class SupportsVersions(Protocol):
     async def other_nodes(self) -> set[str]:
         """Ask which other nodes are live."""
 
-    async def is_any_alive(self, names: set[str]) -> bool:
-        """Tell whether one of these answers, and so was not killed a moment ago."""
+    async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
+        """Tell whether one of these answers in time, and so was not killed a moment ago."""
 
     async def version_entries(self) -> dict[int, Change]:
         """Read to the end; return the version entries, by the index of the entry before each."""
@@ -180,9 +180,6 @@ class SupportsDuties(Protocol):
 
     async def other_nodes(self) -> set[str]:
         """Ask which other nodes are live."""
-
-    async def is_any_alive(self, names: set[str]) -> bool:
-        """Tell whether one of these answers, and so was not killed a moment ago."""
 
     async def request_own_snapshot(self) -> None:
         """Store a mark that the other nodes skip."""

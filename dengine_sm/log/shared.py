@@ -376,9 +376,9 @@ class SharedLog:
         """Ask which other nodes are live."""
         return {one.name for one in await self._client.members()} - {self.node_name}
 
-    async def is_any_alive(self, names: set[str]) -> bool:
+    async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
         """Ask some of `other_nodes`, which also has those that were killed a moment ago."""
-        return bool(names) and await self._membership.is_any_alive(names)
+        return bool(names) and await self._membership.is_any_alive(names, limit_s)
 
     async def version_entries(self) -> dict[int, Change]:
         """Read to the end; return the version entries, by the index of the entry before each."""

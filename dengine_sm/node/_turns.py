@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from dengine_sm._base.platform import is_daemonic
 from dengine_sm._base.signatures import offered
 from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsDuties
@@ -40,7 +41,8 @@ class Turns:
         """Tell the other hosts that this one serves; a visitor does not."""
         versions, log = self._manager.versions, offered(self._log, SupportsDuties)
         if versions is not None and versions.is_serving and log is not None:
-            self.log, self._format = log, versions.own
+            # Without a format, no other host leaves its last snapshot to this one.
+            self.log, self._format = log, "" if is_daemonic() else versions.own
             with suppress(DEngineError):  # the heartbeat repeats it
                 await self._tell(log, Activity.SERVES)
 
@@ -79,7 +81,7 @@ class Turns:
         await log.tell_duty(Duty(self._format, Activity.STOPS))
         live = await log.other_nodes()
         return {
-            name: duty.format == self._format
+            name: duty.format == self._format != ""
             for name, duty in log.duties().items()
             if name in live and duty.activity != Activity.STOPS
         }

@@ -30,6 +30,8 @@ from dengine_sm.node._versions import Versions
 
 _HANDOVER_S = 300.0
 """How long a node waits for the snapshot of other nodes that are live."""
+_ANSWER_S = 3.0
+"""How long a stopping node waits for a sign of the hosts that remain, before it saves itself."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -124,7 +126,7 @@ class Upgrade:
         workers, log = waiting_workers(), self._log
         if all([*hosts.values(), *workers]):
             self.is_left_to_worker = bool(workers)
-            if workers or (log is not None and await log.is_any_alive({*hosts})):
+            if workers or (log is not None and await log.is_any_alive({*hosts}, _ANSWER_S)):
                 return
         await self._snapshotter.take_last()
 
@@ -139,7 +141,7 @@ class Upgrade:
             return
         self._asked_for.add(versions.current)
         # Without them, the replay comes first: if it fails, the old version still starts.
-        if not await log.is_any_alive(await log.other_nodes()):
+        if not await log.is_any_alive(await log.other_nodes(), _HANDOVER_S):
             return
         index = await self._before_next_entry(log)
         if not index and versions.can_take_over:  # a later record may have named the version

@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import multiprocessing
 import os
 import shutil
 import threading
@@ -296,7 +297,8 @@ async def kill(node):
 
 
 @pytest.mark.slow
-async def test_a_host_that_was_just_killed_is_left_no_snapshot(start, machine):
+async def test_a_host_that_was_just_killed_is_left_no_snapshot(start, machine, monkeypatch):
+    monkeypatch.setattr("dengine_sm.node._upgrade._ANSWER_S", 0.1)  # it is still a member then
     killed, last = [await start(name, machine) for name in "ab"]
     await last.propose(b"add 1")
     await kill(killed)
@@ -304,6 +306,17 @@ async def test_a_host_that_was_just_killed_is_left_no_snapshot(start, machine):
     await last.stop()
 
     assert saved_by(machine) == ["b"]
+
+
+async def test_neither_is_a_worker_of_a_pool(start, machine, monkeypatch):
+    last = await start("a", machine)
+    monkeypatch.setitem(multiprocessing.current_process()._config, "daemon", True)
+    await start("pooled", machine)
+    await last.propose(b"add 1")
+
+    await last.stop()
+
+    assert saved_by(machine) == ["a"]
 
 
 async def test_a_host_that_begins_at_a_snapshot_learns_who_remains(start, machine):
