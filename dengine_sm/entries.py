@@ -89,6 +89,13 @@ class EntryBlock(_Columns[Entry]):
         times, data = self.times[position], self.payloads[position]
         return Entry(self.first_index + position, self.term, *times, data, format=self.format)
 
+    def __iter__(self) -> Iterator[Entry]:
+        term, format = self.term, self.format
+        for index, (time_ms, elapsed_ms), data in zip(
+            count(self.first_index), self.times, self.payloads
+        ):
+            yield Entry(index, term, time_ms, elapsed_ms, data, format=format)
+
     def _part(self, start: int, stop: int) -> EntryBlock:
         part = EntryBlock(
             self.first_index + start, self.term, self.times[start:stop], self.payloads[start:stop]

@@ -415,7 +415,8 @@ async def test_apply_delivers_a_command_that_looks_like_a_put(tmp_path):
 COMMANDS = {
     "put k v, delete k, cas k --absent --new v, scan, load FILE, lease grant 60, lease list": KEYS,
     "watch k, lock a, elect a v, lease keep-alive 7, lease revoke 7, lease timetolive 7": KEYS,
-    "call add, query total, query total 1, tasks list, tasks retry 1, tasks cancel 1": CALLS,
+    "call add": ALL - KEYS,
+    "query total, query total 1, tasks list, tasks retry 1, tasks cancel 1": CALLS,
     "timers list, timers retry 1, timers cancel 1": CALLS,
     f"plan --machine {__name__}:Counter": CALLS,
     "user add a, user token a, user remove a, user list, dump, export OUT.sqlite": BUILT_IN,

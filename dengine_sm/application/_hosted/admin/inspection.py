@@ -73,6 +73,7 @@ class Inspection:
             "snapshot": log.newest and attrs.asdict(log.newest),
             "history": {"position": log.oldest.index, "since": since},
             "failure": None,
+            "replay_difference": None,
             "backup": None,
             "shared_log": log.describe(),
             "machine": machine,
