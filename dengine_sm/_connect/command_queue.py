@@ -31,6 +31,8 @@ from dengine_sm.node._session import result_lost
 from dengine_sm.node._session_table import RESULT_LOST, Refusal
 
 _MAX_BATCH_BYTES = 1 << 20
+_GATHER_S = 0.002
+"""After a batch of several calls, the next one waits so long for their callers to return."""
 
 
 class NoRetryError(ClientError):
@@ -78,13 +80,15 @@ class CommandQueue:
         self._pausing: dict[asyncio.Task[None], list[Call]] = {}
         self._wake: Callable[[], object] | None = None
         """Wakes `run`; None while that is awake."""
+        self._expected = 0
+        """`run` sleeps until so many calls wait."""
         self._idle_sessions: list[tuple[int, int]] = []
         self.is_closing = False
 
     @property
     def is_idle(self) -> bool:
         """Whether no call waits or is being sent."""
-        return self._wake is not None and not self._pausing
+        return self._wake is not None and not (self._expected or self._pausing)
 
     def add(self, call: Call) -> None:
         """Queue a call; its waiter gets a result or an error."""
@@ -95,7 +99,7 @@ class CommandQueue:
 
     def _append(self, calls: list[Call]) -> None:
         # Waking comes first: after Ctrl-C between the two steps, the calls would never be sent.
-        if self._wake is not None:
+        if self._wake is not None and len(self._waiting) + len(calls) >= self._expected:
             self._wake()
             self._wake = None
         for call in calls:
@@ -121,7 +125,9 @@ class CommandQueue:
         try:
             while True:
                 if calls := self._take(wake):
-                    await self._attempt(send, calls)
+                    # Otherwise busy callers form two groups, each of which waits for the other.
+                    if (answered := await self._attempt(send, calls)) > 1:
+                        await self._gather(answered, arrived, wake)
                 else:
                     await arrived.wait()
                     arrived.clear()
@@ -131,6 +137,19 @@ class CommandQueue:
                 calls += [*self._waiting, *(one for some in self._pausing.values() for one in some)]
             tell((call.waiter, _closed(call)) for call in calls)
             await cancel_all(self._pausing)
+
+    async def _gather(self, count: int, arrived: asyncio.Event, wake: Callable[[], object]) -> None:
+        """Wait briefly for so many more calls, unless a full batch waits."""
+        with self._lock:
+            if len(self._waiting) >= MAX_BATCH_COMMANDS:
+                return
+            self._wake, self._expected = wake, len(self._waiting) + count
+        timer = asyncio.get_running_loop().call_later(_GATHER_S, arrived.set)
+        await arrived.wait()
+        timer.cancel()
+        arrived.clear()
+        with self._lock:
+            self._wake, self._expected = None, 0
 
     def _take(self, wake: Callable[[], object]) -> list[Call]:
         """Remove the next batch. Either all or none of its calls may have run already."""
@@ -156,7 +175,8 @@ class CommandQueue:
 
     async def _attempt(
         self, send: Callable[[list[Call]], Awaitable[Outcomes]], calls: list[Call]
-    ) -> None:
+    ) -> int:
+        """Send a batch, and return how many of its calls have ended."""
         was_in_doubt = calls[0].may_have_run
         try:
             outcomes = await send(calls)
@@ -171,6 +191,7 @@ class CommandQueue:
         tell(ended)
         if repeated:  # beside the queue, so that a command that the log refuses delays no other
             self._pausing[asyncio.create_task(self._repeat(repeated))] = repeated
+        return len(ended)
 
     async def _repeat(self, calls: list[Call]) -> None:
         backoff = Backoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
