@@ -26,6 +26,7 @@ _PAGES = (
     *("docs/howto/choose-a-backend.md", "docs/howto/choose-a-log.md"),
 )
 _HEADINGS = {
+    "custom": "A custom state machine",
     "tpcc": "Derived from TPC-C",
     "file": "connect on a directory",
     "replicas": "connect on PostgreSQL",

@@ -19,14 +19,14 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
 from typing import Any
 
-from pysyncobj import SyncObj, SyncObjConf, replicated
+from pysyncobj import SyncObj, SyncObjConf, SyncObjException, replicated
 
 from benchmarks.cluster import start_etcd
 from benchmarks.measure import (
@@ -117,14 +117,20 @@ async def _in_tasks(call: Callable[[int], Awaitable[object]], callers: int) -> f
 def _with_callbacks(peer: Peer, keys: int, callers: int) -> float:
     def call(number: int) -> None:
         room.acquire()
-        peer.set(b"k%d" % (number % keys), _VALUE, callback=lambda *_: room.release())
+        peer.set(b"k%d" % (number % keys), _VALUE, callback=done)
+
+    def done(_: object, error: int) -> None:
+        if not error:
+            next(committed)
+        room.release()
 
     room, numbers, began_s = threading.Semaphore(callers), count(), time.perf_counter()
+    committed = count()
     while time.perf_counter() < began_s + ROUND_S:
         call(next(numbers))
     for _ in range(callers):
         room.acquire()
-    return next(numbers) / (time.perf_counter() - began_s)
+    return next(committed) / (time.perf_counter() - began_s)
 
 
 def _serve_ours(pipe: Pipe, where: str, keys: int) -> None:
@@ -160,7 +166,9 @@ def _serve_peer(
     pipe: Pipe, folder: Path, addresses: Sequence[str], settings: dict[str, Any], keys: int
 ) -> None:
     def write(number: int) -> None:
-        peer.set(b"k%d" % (number % keys), _VALUE, sync=True)
+        while True:
+            with suppress(SyncObjException):  # the leader has changed
+                return peer.set(b"k%d" % (number % keys), _VALUE, sync=True)
 
     folder.mkdir()
     files = {"journalFile": str(folder / "journal"), "fullDumpFile": str(folder / "dump")}
