@@ -701,6 +701,8 @@ class BaseStateMachine:
     the new layout, which a machine without a state on disk does at each start. Once the new code
     has served, a rollback is refused as for any other version.
     """
+    needs_serve: bool = False
+    """Whether a connection from `connect` is a client until it calls `serve()`."""
     has_reproducible_snapshots: bool = False
     """Whether equal states give identical snapshots (SNAP-3), which a cluster compares."""
     has_fast_get: bool = False

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.threads import in_daemon
+from dengine_sm._connect.declared_service import AsyncServing, Serving
 from dengine_sm._connect.dropped import warn_when_dropped
 from dengine_sm._connect.opener import Opener
 from dengine_sm.errors import ClientError
@@ -76,7 +77,8 @@ class BlockingBase(BaseConnection):
     def __enter__(self) -> Self:
         self._opener.enter()
         try:
-            self.open()
+            if not self._opener.awaits_serve:  # the block may be about to start the service
+                self.open()
         except BaseException:
             self.__exit__()
             raise
@@ -92,9 +94,28 @@ class BlockingBase(BaseConnection):
         return self._opener.dispatcher()
 
     def open(self) -> None:
-        """Wait until there is a node to call. From now on, this process may host it."""
+        """Wait until there is a node to call; a client on a directory waits for the service."""
         dispatcher = self._dispatcher()
         dispatcher.run(dispatcher.router.wait_ready(), None)
+
+    def serve(self) -> Serving[Self]:
+        """Make this process the service: deploy its code, run its jobs and write the backup.
+
+        It serves until the end of `with connection.serve():`. A plain call lasts until the
+        connection closes or the process ends. Calls may nest, and a fork inherits none of them.
+        Watches end when the process begins or stops serving.
+
+        When it returns, the deploy is in effect, with its unique indexes. On a shared log, a new
+        version or a dropped field takes effect later, once the older nodes have stopped.
+
+        Raises:
+            ConfigError: the connection is read-only, has `host=False`, or is to addresses.
+            DEngineError: the cause of a failed start, such as `SchemaError`. The connection is
+                then what it was before.
+        """
+        if is_own_thread():
+            raise RuntimeError(_OWN_THREAD)
+        return Serving(self, self._opener)
 
     def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
@@ -120,7 +141,8 @@ class AsyncBase(BaseConnection):
     async def __aenter__(self) -> Self:
         self._opener.enter()
         try:
-            await self.open()
+            if not self._opener.awaits_serve:  # the block may be about to start the service
+                await self.open()
         except BaseException:
             await self.__aexit__()
             raise
@@ -131,9 +153,16 @@ class AsyncBase(BaseConnection):
             await self.close()
 
     async def open(self) -> None:
-        """Wait until there is a node to call. From now on, this process may host it."""
+        """Wait until there is a node to call; see `Connection.open`."""
         dispatcher = self._dispatcher()
         await dispatcher.run_async(dispatcher.router.wait_ready(), None)
+
+    def serve(self) -> AsyncServing[Self]:
+        """Make this process the service; see `Connection.serve`.
+
+        Use `async with connection.serve():`, or await it. Outside an event loop, it blocks.
+        """
+        return AsyncServing(self, self._opener)
 
     async def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""

@@ -106,7 +106,7 @@ class CustomRouter(Router):
 
     def is_understood_by(self, host: CodeFingerprint) -> bool:
         """Tell whether a host knows this version's commands; any thread may ask."""
-        # Only a process with `host=False` follows an older version; any other takes over.
+        # Only a client follows an older version; any other takes over.
         is_older = self.hosting is not None and host.version < self.hosting.own.code.version
         return not is_older or host.modules[FORMAT] in self._same_commands_as
 

@@ -1,6 +1,7 @@
 """Decides which process hosts the node of a directory, and whether its code is deployed.
 
-Every process follows the same rules:
+Every process follows the same rules. One that serves counts as having sent a command. What they
+infer from the commands and queries of other processes is frozen, as in `inferred_service.py`.
 
 - Newer code takes the node over, but only after its process has sent a command, or has needed its
   own code for a query. A script that only reads leaves a running service alone.
@@ -11,7 +12,7 @@ Every process follows the same rules:
   A longer one also takes effect when its process hosts, and no live process has other code.
 - When an older worker takes over, its schedules return, unless a newer live process declares the
   stored ones. Only a newer process edits a schedule that a live process declares.
-- A process with `host=False` never claims the node, that is, never asks to host it.
+- A client never claims the node, that is, never asks to host it.
 - A host that is not the service leaves the node to a process that is, or that can become it.
 - A host whose code would answer other processes wrongly gives way to them.
 
@@ -37,7 +38,7 @@ class Candidate:
     may_host: bool = True
     """False if this process cannot open the storage."""
     is_client: bool = False
-    """Whether the caller has chosen `host=False`."""
+    """Whether it has yet to call `serve()`, or has `host=False`."""
     host: CodeFingerprint | None = None
     """The code of another process that hosts, while this one sends its calls there."""
     failure: Exception | None = None

@@ -10,7 +10,7 @@ A stopping host of a custom machine leaves its last snapshot to waiting workers 
 which replay the log. If that would take longer than a `save` and than 1 s, it first takes an
 interim snapshot. If no worker locks the directory within 3 s, it starts again and takes the
 snapshot. It also takes one if a waiting worker has other code or is older than 0.6.0, or if only
-connections with `host=False` remain.
+clients remain.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from dengine_sm._connect.election import Action, Failed, Happened, HostMet, Succ
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.host import Hosting
 from dengine_sm._connect.host_part import HostPart
+from dengine_sm._connect.inferred_service import warn_of_replacing
 from dengine_sm._connect.peers import receive, send
 from dengine_sm._connect.processes import LiveProcesses
 from dengine_sm._connect.serving import NodeRunner
@@ -191,10 +192,17 @@ class ElectionLoop:
         else:
             hosting.obstacle = "the host runs older code, and has not stepped down"
         if action is Action.CHALLENGE:
+            if machine.deploys_at_start and self._replaces_declared(host):
+                warn_of_replacing()  # a `Machine` has a record of its service, and warns by that
             if self._is_prepared(host):
                 send(writer, hosting.own.code)
         elif action is Action.HOLD_CALLS and not host.has_commanded:
             self._schedule(_AFTER_FAILURE_MS)  # its first command may make its code the newer one
+
+    def _replaces_declared(self, host: CodeFingerprint) -> bool:
+        hosting = self.hosting
+        is_script = not hosting.directory.host and hosting.own.code.is_edit_of(host)
+        return is_script and any(one.is_declared for one in hosting.membership.other_processes())
 
     def _is_prepared(self, host: CodeFingerprint) -> bool:
         """Tell whether to challenge now; otherwise this process meets the host again later."""
@@ -220,7 +228,9 @@ class ElectionLoop:
     def _may_start(self) -> bool:
         hosting, path = self.hosting, self.hosting.directory.path
         if hosting.own.is_client:
-            hosting.obstacle = f"no service runs on {path}, and host=False starts none"
+            hosting.obstacle = (
+                f"no service runs on {path}, and a client starts none: the service calls serve()"
+            )
             return False
         if self.failures.gave_up_ms is not None and hosting.own.failure:
             return False
@@ -258,6 +268,7 @@ class ElectionLoop:
                 hosting.notify()
             ends = [asyncio.create_task(one) for one in (hosting.leave.wait(), node.wait_stopped())]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await self.finish_tasks()
             if (workers := self._waiting_workers()) and all(workers):
                 await core_of(node).snapshotter.shorten_replay()
             # Before the node stops: new calls wait for the next host instead of failing here.
@@ -274,6 +285,11 @@ class ElectionLoop:
             self._must_save = True  # the workers have stopped too, as in a shutdown of the service
             await self._host()
         return True
+
+    async def finish_tasks(self) -> None:
+        """Let the node's running tasks end before it stops, so that their commands reach it."""
+        if self.hosting.node is not None:
+            await core_of(self.hosting.node).finish_tasks()
 
     def _waiting_workers(self) -> list[bool]:
         """Return `Role.waiting_workers`; a process that only steps down counts as other code."""

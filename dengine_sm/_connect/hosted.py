@@ -22,8 +22,10 @@ class Settings:
 
     directory: Directory | None
     """None for servers."""
-    new_client: Callable[[], Client]
-    """Returns a client of the servers, or of the directory's host."""
+    service: Directory | None
+    """Takes the place of `directory` during `serve()`; None if this connection cannot serve."""
+    new_client: Callable[[Directory | None], Client]
+    """Returns a client of a directory's host, or of the servers."""
     timeout_s: float
     probe_s: float
     """How long a scrape or a health check waits for the node."""
@@ -37,6 +39,10 @@ class Hosted(Protocol):
 
     Two of them are equal if they have the same class and options.
     """
+
+    @property
+    def needs_serve(self) -> bool:
+        """Whether its connections are clients until they call `serve()`."""
 
     def describe(self) -> Description:
         """Return what the election compares with other processes."""

@@ -10,10 +10,10 @@ import attrs
 
 from dengine_sm._connect.election import Action, Failed, Happened
 from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.service import Process, Standing
+from dengine_sm._connect.inferred_service import Process, Standing
 
 if TYPE_CHECKING:
-    from dengine_sm.application._deploy.role import Claim
+    from dengine_sm.application._deploy.inferred_role import Claim
 
 _OUTRANKED_MS = 10_000
 """A reader leaves the node to the service only this often, because that may be unable to start."""
@@ -31,6 +31,7 @@ class LiveProcesses:
         self.kept_schedules = self._membership.kept_schedules
         self.declarations = self._membership.declarations
         self.keeps_node_until_ms = -math.inf
+        self.is_serving, self.is_leaving = hosting.directory.is_served, hosting.leave.is_set
 
     @property
     def process(self) -> Process:

@@ -76,8 +76,8 @@ def is_machines_own(error: Exception) -> bool:
 
 
 def not_deployed(own: str, deployed: str) -> ConfigError:
-    """Return the error of a process with `host=False` whose version the service does not have."""
+    """Return the error of a client whose version the service does not have."""
     return ConfigError(
         f"the service runs {deployed!r}, and could misread a command of {own!r}; deploy that "
-        "version first, since host=False deploys nothing"
+        "version first: only a process that calls serve() does that, and a client deploys nothing"
     )

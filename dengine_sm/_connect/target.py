@@ -70,27 +70,42 @@ class Directory:
     history: HistorySection | None = None
     """The retention that the caller has asked for, if any."""
     host: bool | None = None
-    """As for `connect`."""
+    """As for `connect`: True for the service, False for a client, and None to infer that."""
+    is_served: bool = attrs.field(default=False, kw_only=True)
+    """Whether the service has called `serve()`, so that no deploy waits for a command."""
     clock: Clock = attrs.field(default=SystemClock(), kw_only=True)
     """The source of the time for its node and for local queries; a test may move it."""
     is_visitor: bool = False
-    """True for `host=False` on a URL: a visitor is a node that deploys nothing and runs no jobs."""
+    """True for a client on a URL: a visitor is a node that deploys nothing and runs no jobs."""
     read_backup: Location | None = None
     """The continuous backup that a read-only connection reads; `path` then only names it."""
 
-    def with_roles(self, host: bool | None, create: bool) -> Directory:
-        """Apply these arguments of `connect`."""
-        config, node = self.config, self.config.node
-        if not create and self.has_own_log:
-            node = attrs.evolve(node, require_data=True)
-        elif not create:
+    def with_required_data(self) -> Directory:
+        """Apply `create=False` of `connect`."""
+        config = self.config
+        if self.has_own_log:
+            config = attrs.evolve(config, node=attrs.evolve(config.node, require_data=True))
+        else:
             config = attrs.evolve(config, log=attrs.evolve(config.log, create=False))
-        if host is not False or not is_cache(config):
-            return attrs.evolve(self, config=attrs.evolve(config, node=node), host=host)
+        return attrs.evolve(self, config=config)
+
+    def with_host(self, host: bool | None) -> Directory:
+        """Apply this argument of `connect`."""
+        if host is not False or not is_cache(config := self.config):
+            return attrs.evolve(self, host=host)
         # The service may run on other computers only, and has no port, so this needs a node too.
-        node = attrs.evolve(node, data_dir=self.path.with_name(f"{self.path.name}-visitor"))
+        node = attrs.evolve(config.node, data_dir=self.path.with_name(f"{self.path.name}-visitor"))
         config = attrs.evolve(config, node=node, log=attrs.evolve(config.log, create=False))
         return attrs.evolve(self, config=config, is_visitor=True)
+
+    def as_service(self) -> Directory:
+        """Return what a connection uses during `serve()`."""
+        return attrs.evolve(self, host=True, is_served=True)
+
+    def as_client(self) -> Directory:
+        """Return what it uses otherwise; the retention and the port are the service's."""
+        config = attrs.evolve(self.config, server=attrs.evolve(self.config.server, enabled=False))
+        return attrs.evolve(self, config=config, history=None).with_host(False)
 
     def with_backup(self, target: object) -> Directory:
         """Apply this argument of `connect`, or raise `ConfigError`."""

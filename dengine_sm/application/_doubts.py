@@ -212,8 +212,8 @@ class Doubt(Enum):
 
     UNDEPLOYED_CODE = (
         "{call} runs in a process that is not the service, and whose code is not the deployed "
-        "code: {}. Run the script from the deployed code; to deploy other code, leave out "
-        "host=False, or connect with host=True"
+        "code: {}. Run the script from the deployed code; other code is deployed by the service, "
+        "when it calls serve()"
     )
     """A command runs outside the service, with code that is not the deployed code.
 

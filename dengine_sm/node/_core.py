@@ -503,6 +503,13 @@ class NodeCore:
         """Whether the stop has left its snapshot to a process that waits for the directory."""
         return self._upgrade is not None and self._upgrade.is_left_to_worker
 
+    async def finish_tasks(self) -> None:
+        """Start no more tasks, and wait briefly for those that run; commands are still accepted."""
+        if self._runner is not None and self._stopping is None and not self.outage:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_ANSWER_S):
+                    await self._runner.finish()
+
     async def _finish(self) -> None:
         """Note the time that has passed, and wait for the results of what was accepted."""
         async with asyncio.timeout(_FINISH_S if self.shared else None):

@@ -71,7 +71,7 @@ async def check_log_identity(
     if not (found or config.log.create):
         raise CommitLogError(
             f"{asked.store.name} does not exist, and creating a log is forbidden here; check the "
-            "URL, or let a service create it"
+            "URL, or let a service create it when it calls serve()"
         )
     if cached not in ("", found) and is_cache(config):
         await in_thread(_set_aside, directory, asked.store.name)

@@ -41,7 +41,11 @@ _MOST_PASSES = 3
 _THREAD = "dengine-sm-evaluate"
 _TIMER_IS_DUE = (
     "a timer is due, and has to run before any command, but no service has run it; start the "
-    "service. Nothing changed"
+    "service, which calls serve(). Nothing changed"
+)
+_NOT_DEPLOYED = (
+    "no node has deployed a schema on this log; start the service, which calls serve(). Nothing "
+    "changed"
 )
 _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
 
@@ -164,7 +168,7 @@ class Evaluator:
         have come by then.
         """
         if self._is_visitor and not self._state().progress.base:
-            raise NotRunningError("no node has deployed a schema on this log; nothing changed")
+            raise NotRunningError(_NOT_DEPLOYED)
         try:
             if not self._is_visitor:
                 await self._deployer.before(requests)

@@ -81,6 +81,7 @@ class TaskRunner:
         self._traces: dict[Any, tracing.Carrier] = {}
         """The trace contexts of the tasks that are about to begin, by their keys."""
         self._is_finishing = self._has_tasks = False
+        self._finish_s = math.inf
         self._has_lease = False
         """Whether this run took the lease last; an earlier run may have had the same name."""
         self._inherited: set[Any] = set()
@@ -139,11 +140,12 @@ class TaskRunner:
 
     async def finish(self) -> None:
         """Give the tasks that have begun a moment to end, so that a restart repeats few."""
-        self._is_finishing = True
+        if not self._is_finishing:  # a repeated call grants no more time
+            self._is_finishing, self._finish_s = True, time.monotonic() + _FINISH_S
         self._is_idle.clear()
         self._wake.set()
         with suppress(TimeoutError):
-            async with asyncio.timeout(_FINISH_S):
+            async with asyncio.timeout(self._finish_s - time.monotonic()):
                 await self._is_idle.wait()
         if self._has_lease and (self._announced or self._lease()[1] > self._context.stamp()[1]):
             # An orderly stop is no death. The lease stays while a task may still be running.

@@ -94,7 +94,7 @@ class Connection(_Base[M], BlockingBase):
     """
 
     def open(self) -> None:
-        """Wait until there is a node to call. From now on, this process may host it."""
+        """Wait until there is a node to call; a client on a directory waits for the service."""
         if self._opener.is_readonly:
             self._opener.reader().run(id)
             return
@@ -187,7 +187,7 @@ class AsyncConnection(_Base[M], AsyncBase):
     """
 
     async def open(self) -> None:
-        """Wait until there is a node to call. From now on, this process may host it."""
+        """Wait until there is a node to call; see `Connection.open`."""
         if self._opener.is_readonly:
             await self._opener.reader().run_async(id)
             return

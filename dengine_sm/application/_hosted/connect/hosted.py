@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.fingerprint import Description
 from dengine_sm._connect.hosted import Settings
 from dengine_sm._connect.loaded_code import program_names
@@ -24,12 +25,22 @@ if TYPE_CHECKING:
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
+_NO_KEYWORD = (
+    "the attribute needs_serve has no effect in a Machine; write "
+    "`class %s(Machine, needs_serve=True)`"
+)
+
 
 @attrs.frozen
 class HostedMachine:
     """The `Hosted` of a `Machine` class."""
 
     cls: type[Machine]
+
+    @property
+    def needs_serve(self) -> bool:
+        """Whether its connections are clients until they call `serve()`."""
+        return self.cls.__needs_serve__
 
     def describe(self) -> Description:
         """Return what the election compares with other processes."""
@@ -50,6 +61,8 @@ class HostedMachine:
 
     def connection(self, settings: Settings, *, is_async: bool) -> object:
         """Return a connection whose calls are typed."""
+        if getattr(self.cls, "needs_serve", None) is True and not self.needs_serve:
+            warn_once("dengine_sm.connect", _NO_KEYWORD, self.cls.__name__)
         kind = AsyncConnection if is_async else Connection
         return kind(self.cls, Opener(self, settings), settings.timeout_s)
 

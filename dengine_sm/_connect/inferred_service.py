@@ -1,4 +1,11 @@
-"""Which processes are the service. Only they run timers and tasks, deploy, or hold up a deploy.
+"""Frozen: which processes count as the service, although they have not called `serve()`.
+
+Released programs rely on these rules, so they stay as they are, and get no new one. Only the
+service runs timers and tasks, deploys, or holds up a deploy. A process that serves, or has
+`host=True`, counts as having sent a command. These rules never make a client the service.
+
+Two processes have the same code if their classes agree, and so do the modules that both had loaded
+when they connected. When the service is first declared, the recorded programs are forgotten.
 
 A process is the service if it has sent a command or has the deployed code. A later start of the
 service's program becomes the service, whatever its code, once no other service is live. A program
@@ -15,9 +22,20 @@ from enum import IntEnum
 import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.loaded_code import differences
 
 _MOST_PROGRAMS = 32
+
+
+def warn_of_replacing() -> None:
+    """Log that this process, which is not declared, takes the place of a service that is."""
+    warn_once(
+        "dengine_sm.connect",
+        "this process has other code than the service, and replaces the service's code with its "
+        "own. If it is a new release, call serve() in it. To keep scripts from deploying, give the "
+        "class needs_serve=True, so that only a process that calls serve() can",
+    )
 
 
 @attrs.frozen
@@ -29,7 +47,7 @@ class Process:
     programs: Sequence[str]
     """See `loaded_code.program_names`."""
     is_declared: bool = False
-    """Whether it says `host=True`."""
+    """Whether it has called `serve()`, or has `host=True`."""
     has_commanded: bool = False
     has_served: bool = False
     """Whether it has been the only service; only the process itself knows that."""
@@ -54,7 +72,7 @@ class Service:
     """The node that has recorded the code. Once it has gone, another service records its own."""
     programs: list[str] = attrs.field(factory=list)
     is_declared: bool = False
-    """Whether the service says `host=True`, so that only a command adds a program."""
+    """Whether the service is declared, so that only a command adds a program."""
 
     @classmethod
     def unpack(cls, row: bytes | None) -> Service:

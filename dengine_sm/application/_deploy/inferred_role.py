@@ -1,4 +1,7 @@
-"""Follows whether the code of one node is the service; `service.py` has the rules."""
+"""Frozen: whether the code of one node is the service; `inferred_service.py` has the rules.
+
+Released programs rely on them, so they stay as they are, and get no new one.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +10,14 @@ from typing import NamedTuple, Protocol
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect import loaded_code
-from dengine_sm._connect.service import Process, Service, Standing
+from dengine_sm._connect.inferred_service import Process, Service, Standing, warn_of_replacing
 from dengine_sm.application._doubts import Code, Doubt, doubt
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.schema_agreement import Offer
 
 _JOBS_WAIT = (
     "timers and tasks wait for the service: this process has only queried, and its program is not "
-    "the service's, nor is its code the deployed code (%s). If it is the service, connect with "
-    "host=True"
+    "the service's, nor is its code the deployed code (%s). If it is the service, call serve()"
 )
 
 
@@ -148,6 +150,13 @@ class Role:
         """Say that the jobs wait, if this node is a reader and no service is live."""
         if self.claimed.standing is Standing.READER and self.claimed.is_alone:
             warn_once("dengine_sm.application", _JOBS_WAIT, self._edits(self.claimed.service))
+
+    def warn_if_replacing(self, row: bytes | None, claim: Claim) -> None:
+        """Warn if a claim puts the code of a mere script in the place of a declared service's."""
+        earlier, own = self.recorded(row), self.own()
+        is_replaced = claim.service.has_code_of(own) and not earlier.has_code_of(own)
+        if self._processes and is_replaced and earlier.is_declared and not own.is_declared:
+            warn_of_replacing()
 
     def check_command(self, row: bytes | None, command: Code) -> None:
         """Doubt a command of a process that is not the service, unless it has the deployed code."""

@@ -1,0 +1,80 @@
+"""What `serve()` returns. The call itself begins to serve, and a `with` block ends that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Generator
+from functools import cached_property, partial
+from typing import Any, Generic, TypeVar
+
+from dengine_sm._base.loop_guard import running_loop
+from dengine_sm._base.threads import in_daemon
+from dengine_sm._connect.opener import Opener
+
+C = TypeVar("C")
+
+
+class Serving(Generic[C]):
+    """One call of `serve()` on a blocking connection; its block yields the connection."""
+
+    def __init__(self, connection: C, opener: Opener) -> None:
+        self._connection, self._opener = connection, opener
+        opener.begin_serving(self)()
+
+    def __enter__(self) -> C:
+        self._opener.outlast_blocks(self)
+        return self._connection
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._opener.end_serving(self)
+
+
+class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
+    """The same for an async connection. Awaiting it waits until the code is deployed."""
+
+    def __init__(self, connection: C, opener: Opener) -> None:
+        self._connection, self._opener = connection, opener
+        self._start: asyncio.Future[None] | None = None
+        start = opener.begin_serving(self)
+        if running_loop() is None:  # as in a hook of gunicorn, which cannot await
+            start()
+        else:
+            self._start = in_daemon(start, "dengine_sm serve")
+
+    async def __aenter__(self) -> C:
+        self._opener.outlast_blocks(self)
+        await self
+        return self._connection
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        end: Callable[[], None] = partial(self._opener.end_serving, self)
+        await asyncio.shield(in_daemon(end, "dengine_sm close"))
+
+    async def _wait(self) -> None:
+        try:
+            if self._start is not None:
+                await self._start
+        except asyncio.CancelledError:
+            await self.__aexit__()
+            raise
+
+    # `asyncio.run` and `create_task` take only a coroutine.
+
+    @cached_property
+    def _waiting(self) -> Coroutine[Any, Any, None]:
+        return self._wait()
+
+    def __await__(self) -> Generator[Any, Any, None]:
+        return self._wait().__await__()
+
+    def send(self, value: Any, /) -> Any:
+        """Continue the wait."""
+        return self._waiting.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        """Raise an exception in the wait."""
+        return self._waiting.throw(*error)
+
+    def close(self) -> None:
+        """Abandon the wait."""
+        self._waiting.close()

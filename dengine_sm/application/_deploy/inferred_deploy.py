@@ -1,0 +1,103 @@
+"""Frozen: when a process of `connect` that has not called `serve()` deploys its code.
+
+Released programs rely on these rules, so they stay as they are, and get no new one. Such a process
+may be a script that only reads. It deploys with the first command of a process that has its code;
+if the deploy can be rolled back, also when a timer is due or a schedule is new.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+from typing import Literal, TypeAlias
+
+from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._deploy.peers import Peers
+from dengine_sm.application._model.migration import Outline
+from dengine_sm.errors import NotRunningError
+
+LOOK_S = 0.5
+_NEW_SCHEDULES = (
+    "no other code is running, so this process deploys its new schedules: %s. The service avoids "
+    "this warning by calling serve(); with needs_serve=True on the class, no script deploys"
+)
+
+logger = logging.getLogger("dengine_sm.application")
+
+DeployEvent: TypeAlias = (
+    Literal["started_outdated", "started_with_drops", "up_to_date"]
+    | Literal["deploy_possible", "deploy_needed", "timer_due", "loss_possible"]
+)
+"""The events that the election of `connect` needs to know; it defines their meaning."""
+
+
+class InferredDeploy:
+    """Asks the election of `connect` whether one run of a node may deploy.
+
+    Args:
+        deploys_on: reports an event; None for a `Node`, which always may.
+        peers: the other nodes of a cluster.
+        schedules: those that this code declares.
+    """
+
+    def __init__(
+        self,
+        deploys_on: Callable[[DeployEvent], bool] | None,
+        peers: Peers,
+        schedules: dict[str, str],
+    ) -> None:
+        self._deploys_on, self._peers, self._schedules = deploys_on, peers, schedules
+        self._has_warned = False
+        self.is_commanded = deploys_on is None
+        """False while the host may be a script that only reads."""
+        self.look_s = math.inf
+        """When to ask the election again; never, once everything is deployed."""
+
+    def may_deploy(self, *, is_needed: bool) -> bool:
+        """Tell whether a request may deploy; refuse one that needs a deploy which is not due."""
+        event: DeployEvent = "deploy_needed" if is_needed else "deploy_possible"
+        if not is_needed and self._yields_to_peers():
+            return False
+        if self._deploys_on is None or self._deploys_on(event):
+            return not self._yields_to_peers()
+        if is_needed:
+            text = "the host has only read so far, and hands the node over to other code"
+            raise NotRunningError(text)
+        return False
+
+    def deploys_for_timers(self, is_due: bool, stored: dict[str, str], due: Outline | None) -> bool:
+        """Tell whether to deploy without a command.
+
+        Args:
+            is_due: whether a timer is due.
+            stored: the schedules in effect.
+            due: the changes of the schema that the other nodes allow, if any.
+        """
+        assert self._deploys_on is not None
+        is_pending = due is not None or stored != self._schedules
+        self.look_s = time.monotonic() + LOOK_S if is_pending else math.inf
+        is_new = not self._schedules.items() <= stored.items()
+        if not (is_pending and (is_due or is_new) and self._deploys_on("timer_due")):
+            return False
+        if self._yields_to_peers():
+            return False
+        self.is_commanded |= (may_lose := self._deploys_on("loss_possible"))
+        if not may_lose and (new := self._schedules.keys() - stored.keys()):
+            warn_once(logger.name, _NEW_SCHEDULES, ", ".join(sorted(new)))
+        if due is None or may_lose or not due.ends_way_back:
+            return True
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "timers follow the earlier deploy: this one cannot be rolled back, so it waits for "
+                "a command. If this process is the service, call serve() or connect with host=True"
+            )
+        return False
+
+    def _yields_to_peers(self) -> bool:
+        """Tell whether this may be a script that only reads, while other nodes run the service."""
+        if self._deploys_on is None or not self._peers.have_other_schema():
+            return False
+        return not self._deploys_on("loss_possible")  # no process has sent a command
