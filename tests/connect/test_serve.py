@@ -1,0 +1,474 @@
+"""`serve()` and `needs_serve`, with several connections in one process."""
+
+import asyncio
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass
+from datetime import timedelta
+
+import pytest
+from connect.hosts import hosting
+from connect.test_urls import url  # noqa: F401 - a fixture
+from support.polling import until, until_async
+from support.sums import Hundreds, Sum
+
+from dengine_sm import (
+    ClientError,
+    CommitLogError,
+    ConfigError,
+    DEngineError,
+    Machine,
+    NodeConfig,
+    Table,
+    UniqueViolation,
+    after_commit,
+    command,
+    connect,
+    connect_async,
+    every,
+    query,
+    sandbox,
+    table,
+    task,
+)
+from dengine_sm._base.log_once import warn_once
+from dengine_sm._connect.target import resolve
+from dengine_sm.application import SchemaError
+from dengine_sm.config import HistorySection, LogSection, NodeSection, ServerSection
+
+STEPS = {}
+"""What the task does, by its argument."""
+
+
+@task
+def run_step(name: str) -> None:
+    STEPS[name]()
+
+
+@dataclass
+class User:
+    email: str
+
+
+class Plain(Machine, strict=True, data_name="Shop"):
+    count: int = 0
+    users: Table[int, User]
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @command
+    def add_later(self, delay_s: float) -> None:
+        self.call_later(timedelta(seconds=delay_s), Plain.add)
+
+    @command
+    def begin(self, step: str) -> None:
+        after_commit(run_step, step)
+
+    @command
+    def sign_up(self) -> None:
+        self.users.add(User("same@example.org"))
+
+    @query
+    def read(self) -> int:
+        return self.count
+
+
+class Shop(Plain, needs_serve=True):
+    pass
+
+
+class Unique(Machine, strict=True, needs_serve=True, data_name="Shop"):
+    count: int = 0
+    users: Table[int, User] = table(unique=["email"])
+
+    @command
+    def sign_up(self) -> None:
+        self.users.add(User("same@example.org"))
+
+
+class Second(Shop, version=2):
+    count: float = 0.0
+
+    @staticmethod
+    def convert_count(old: int) -> float:
+        return float(old)
+
+    @command
+    def halve(self) -> float:
+        self.count /= 2
+        return self.count
+
+
+class Ticking(Shop):
+    @every(timedelta(days=1))
+    @command
+    def tick(self) -> None:
+        self.count += 1
+
+
+class Declared(Sum):
+    needs_serve = True
+
+
+class DeclaredHundreds(Hundreds):
+    needs_serve = True
+
+
+@pytest.fixture(params=["directory", "url"])
+def where(request, tmp_path):
+    return request.getfixturevalue("url") if request.param == "url" else tmp_path / "data"
+
+
+@pytest.fixture
+def opened(tmp_path, monkeypatch):
+    """Makes connections, and closes them. On a URL, each one has a computer of its own."""
+    warn_once.cache_clear()
+    with ExitStack() as stack:
+
+        def opened(machine, where, connect=connect, **options):
+            made.append(None)
+            monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / f"computer-{len(made)}"))
+            stack.callback((one := connect(machine, where, **options))._opener.close)
+            return one
+
+        made = []
+        yield opened
+
+
+def is_serving(connection):
+    return hosting(connection).directory.is_served
+
+
+def test_a_connection_serves_for_its_block_and_can_serve_again(opened, where):
+    shop = opened(Shop, where)
+
+    for expected in 1, 2:
+        with shop.serve() as same:
+            assert same is shop
+            assert shop.execute(Shop.add) == expected
+        assert shop.query(Shop.read) == expected
+        assert not is_serving(shop)
+
+
+def test_the_block_of_a_connection_does_not_wait_for_the_service_that_it_starts(opened, where):
+    with opened(Shop, where, timeout_s=600) as shop:
+        shop.serve()
+        assert shop.execute(Shop.add) == 1
+
+    assert not is_serving(shop)
+
+
+def test_only_the_outermost_call_or_a_close_ends_the_service(opened, tmp_path):
+    shop = opened(Shop, tmp_path)
+    shop.serve()
+    node = hosting(shop).node
+
+    with shop.serve(), shop:
+        pass
+    with shop:
+        pass
+
+    assert hosting(shop).node is node
+    shop.close()
+    assert not is_serving(shop)
+
+
+@pytest.mark.parametrize("machine", [Shop, Declared])
+def test_the_errors_of_a_client_name_serve_and_it_creates_nothing(opened, where, machine):
+    client = opened(machine, where, timeout_s=0.1)
+    send, ask = (Shop.add, Shop.read) if machine is Shop else (b"add 1", b"total")
+
+    for call in lambda: client.execute(send), lambda: client.query(ask), client.open, client.status:
+        with pytest.raises((ClientError, CommitLogError), match=r"serve\(\)"):
+            call()
+
+    assert isinstance(where, str) or not where.exists()
+
+
+def test_a_client_on_a_shared_log_in_a_configured_directory_names_serve(opened, url, tmp_path):  # noqa: F811
+    node, server = NodeSection(data_dir=tmp_path / "data"), ServerSection(enabled=False)
+    shop = opened(Shop, NodeConfig(node, log=LogSection(url=url), server=server), timeout_s=0.5)
+    with shop.serve():
+        until(lambda: shop.query(Shop.read) == 0)
+
+    for call in lambda: shop.execute(Shop.add), lambda: shop.query(Shop.read):
+        with pytest.raises(ClientError, match=r"serve\(\)"):
+            call()
+
+
+def test_a_client_on_a_url_leaves_the_jobs_to_the_service_and_shows_them(opened, url):  # noqa: F811
+    ran = threading.Event()
+    STEPS["note"] = ran.set
+    shop = opened(Shop, url, timeout_s=1)
+    with shop.serve():
+        pass
+
+    until(lambda: shop.open() is None)
+    shop.execute(Shop.begin, "note")
+    shop.execute(Shop.add_later, 0)
+
+    with pytest.raises(ClientError, match=r"a timer is due.*serve\(\)"):
+        shop.execute(Shop.add)
+    machine = shop.status()["machine"]
+    assert (machine["tasks"]["pending"], machine["timers"]["states"]["pending"]) == (1, 1)
+    assert not ran.is_set()
+    with shop.serve():
+        until(ran.is_set)
+        assert shop.query(Shop.read) == 1
+
+
+def test_a_call_that_waits_for_the_service_ends_when_its_connection_serves(opened, tmp_path):
+    shop = opened(Shop, tmp_path)
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(shop.execute, Shop.add)
+        until(lambda: shop._opener.dispatcher().router._calls)
+
+        with shop.serve():
+            assert waiting.result() == 1
+
+
+def test_the_settings_of_the_service_take_effect_only_while_it_serves(opened, tmp_path):
+    data, backup = tmp_path / "data", tmp_path / "backup"
+    backup.mkdir()
+    opened(Shop, data).serve()
+    shop = opened(Shop, data, backup=backup, history=HistorySection("1h"), run_tasks=False)
+
+    assert shop.execute(Shop.add) == 1
+    assert resolve(data).stored_history() == HistorySection()
+    assert not [*backup.iterdir()]
+
+    with shop.serve():
+        assert resolve(data).stored_history() == HistorySection("1h")
+        until(lambda: [*backup.iterdir()])
+
+
+def test_without_tasks_the_service_still_runs_timers(opened, where):
+    with opened(Shop, where, run_tasks=False).serve() as shop:
+        shop.execute(Shop.begin, "undefined")
+        shop.execute(Shop.add_later, 0.01)
+
+        until(lambda: shop.query(Shop.read))
+        assert shop.status()["machine"]["tasks"]["states"]["pending"] == 1
+
+
+def test_a_unique_index_holds_for_older_code_when_serve_returns(opened, where):
+    with opened(Shop, where).serve() as old:
+        old.execute(Shop.sign_up)
+
+        with opened(Unique, where).serve() as new:
+            assert "pending" not in new.status()["machine"]
+            with pytest.raises(UniqueViolation):
+                old.execute(Shop.sign_up)
+
+
+def test_host_true_builds_its_unique_index_before_it_opens_on_a_url(opened, url):  # noqa: F811
+    class Undeclared(Unique, needs_serve=False):
+        pass
+
+    with opened(Plain, url, host=True) as old:
+        old.execute(Plain.sign_up)
+
+        with opened(Undeclared, url, host=True), pytest.raises(UniqueViolation):
+            old.execute(Plain.sign_up)
+
+
+def test_a_failed_deploy_raises_and_leaves_a_client_beside_the_old_service(opened, where):
+    with opened(Shop, where).serve() as old:
+        old.execute(Shop.sign_up)
+        old.execute(Shop.sign_up)
+        new = opened(Unique, where)
+
+        with pytest.raises(SchemaError, match="email"):
+            new.serve()
+
+        assert new._opener.awaits_serve
+        assert old.execute(Shop.add) == 1
+
+
+def test_a_new_version_and_a_schedule_take_effect_without_a_command(opened, where):
+    with opened(Ticking, where).serve() as shop:
+        assert shop.status()["machine"]["timers"]["states"]["pending"] == 1
+
+    with opened(Second, where).serve() as shop:
+        machine = shop.status()["machine"]
+        assert machine["version"] == 2
+        assert "timers" not in machine
+
+
+def test_on_a_url_a_new_version_takes_effect_when_the_old_node_has_stopped(opened, url):  # noqa: F811
+    old = opened(Shop, url)
+    with old.serve():
+        old.execute(Shop.add)
+        (new := opened(Second, url)).serve()
+        assert new.status()["machine"]["version"] == 1
+
+    until(lambda: new.status()["machine"]["version"] == 2)
+    assert opened(Second, url).execute(Second.halve) == 0.5
+
+
+def test_a_client_of_a_later_custom_machine_upgrades_nothing(opened, where):
+    with opened(Declared, where).serve() as service:
+        assert service.execute(b"add 1") == b"1"
+        client = opened(DeclaredHundreds, where)
+
+        with pytest.raises(ConfigError, match=r"serve\(\)"):
+            client.execute(b"add 1")
+        assert service.execute(b"add 1") == b"2"
+
+        with client.serve():
+            assert client.execute(b"add 1") == b"102"
+
+
+@pytest.mark.parametrize("ends_by", ["the block", "a deploy"])
+def test_a_task_that_runs_at_the_end_can_send_its_command_and_runs_once(opened, where, ends_by):
+    shop, runs, is_ending = opened(Shop, where), [], threading.Event()
+
+    def step():
+        runs.append(None)
+        is_ending.wait()
+        shop.execute(Shop.add)
+
+    STEPS["last"] = step
+    with ThreadPoolExecutor() as threads, shop.serve():
+        runner = hosting(shop).node._core._runner
+        shop.execute(Shop.begin, "last")
+        until(lambda: runs)
+        threads.submit(lambda: until(lambda: runner._is_finishing) and is_ending.set())
+        if ends_by == "a deploy":
+            opened(Ticking, where).serve()
+
+    with opened(Shop, where).serve() as later:
+        until(lambda: "tasks" not in later.status()["machine"])
+        assert (len(runs), later.query(Shop.read)) == (1, 1)
+
+
+def test_a_fork_does_not_inherit_serve(opened, tmp_path):
+    shop = opened(Shop, tmp_path)
+    with shop.serve() as shop:
+        if not (pid := os.fork()):
+            try:
+                os._exit(0 if shop.execute(Shop.add) and hosting(shop).own.is_client else 1)
+            finally:
+                os._exit(2)
+
+        assert os.waitpid(pid, 0)[1] == 0
+        assert shop.execute(Shop.add) == 2
+
+
+def test_a_sandbox_serves_and_serve_does_not_outlast_it(opened, tmp_path):
+    shop = opened(Shop, tmp_path / "data")
+
+    with sandbox(shop) as clock:
+        shop.execute(Shop.add_later, 60)
+        with shop.serve():
+            clock.advance(timedelta(seconds=60))
+        shop.serve()
+        assert shop.query(Shop.read) == 1
+
+    assert shop._opener.awaits_serve
+    assert not (tmp_path / "data").exists()
+
+
+def test_a_class_without_needs_serve_can_serve_too(opened, where):
+    shop = opened(Plain, where)
+    assert shop.execute(Plain.add) == 1
+
+    with shop.serve():
+        assert hosting(shop).node is not None
+        assert shop.execute(Plain.add) == 2
+
+    assert shop.execute(Plain.add) == 3
+
+
+@pytest.mark.parametrize(
+    ("served", "edited", "call"), [(Plain, "Machine", Plain.add), (Sum, Hundreds, b"add 1")]
+)
+@pytest.mark.parametrize("serves", [False, True])
+def test_a_script_that_replaces_a_declared_service_is_warned(
+    opened, tmp_path, caplog, served, edited, call, serves
+):
+    class Edited(Plain):
+        @command
+        def fix(self) -> None:
+            pass
+
+    with opened(served, tmp_path).serve():
+        script = opened(Edited if edited == "Machine" else edited, tmp_path)
+        if serves:
+            script.serve()
+        script.execute(call)
+
+    assert caplog.text.count("If it is a new release, call serve()") == (not serves)
+
+
+@pytest.mark.parametrize("machine", [Shop, Declared])
+def test_host_true_is_refused(tmp_path, machine):
+    with pytest.raises(ConfigError, match=r"remove host=True, and call serve\(\)"):
+        connect(machine, tmp_path, host=True)
+
+
+@pytest.mark.parametrize(
+    ("where", "options", "cause"),
+    [
+        ("./data", {"readonly": True}, "with readonly=True"),
+        ("./data", {"host": False}, "with host=False"),
+        ("127.0.0.1:9", {}, "to servers"),
+    ],
+)
+def test_a_connection_without_a_node_refuses_to_serve(where, options, cause):
+    with pytest.raises(ConfigError, match=f"serve: expected .* observed one {cause}"):
+        connect(Shop, where, **options).serve()
+
+
+def test_needs_serve_is_a_keyword_of_a_machine(opened, tmp_path, caplog):
+    class Mistaken(Machine):
+        needs_serve = True
+
+    opened(Mistaken, tmp_path)
+
+    assert "write `class Mistaken(Machine, needs_serve=True)`" in caplog.text
+    with pytest.raises(TypeError, match="expected True or False as needs_serve"):
+        type("Wrong", (Machine,), {}, needs_serve="yes")
+
+
+@pytest.mark.parametrize("machine", [Shop, Declared])
+async def test_an_async_connection_serves_in_a_block_or_until_it_closes(opened, where, machine):
+    shop = opened(machine, where, connect_async)
+    call = Shop.add if machine is Shop else b"add 1"
+
+    async with shop, shop.serve():
+        assert int(await shop.execute(call)) == 1
+    assert not is_serving(shop)
+
+    await asyncio.create_task(shop.serve())
+    assert int(await shop.execute(call)) == 2
+    await shop.close()
+    assert not is_serving(shop)
+
+
+def test_an_async_connection_serves_from_outside_an_event_loop(opened, tmp_path):
+    shop = opened(Shop, tmp_path, connect_async)
+
+    shop.serve()
+
+    assert hosting(shop).node is not None
+    assert asyncio.run(shop.execute(Shop.add)) == 1
+
+
+async def test_a_cancelled_or_failed_async_serve_leaves_a_client(opened, tmp_path):
+    shop = opened(Shop, tmp_path / "data", connect_async)
+    starting = asyncio.create_task(shop.serve())
+    await asyncio.sleep(0)
+    starting.cancel()
+    await until_async(starting.done)
+    assert shop._opener.awaits_serve
+
+    empty = opened(Shop, tmp_path / "empty", connect_async, create=False)
+    with pytest.raises(DEngineError, match="require_data"):
+        await empty.serve()
+    assert empty._opener.awaits_serve
