@@ -1,4 +1,4 @@
-"""Generates the chart and the manual's tables from ratios.csv and figures.json.
+"""Generates the chart and the tables of figures from ratios.csv and figures.json.
 
     python -m benchmarks.chart [--release 0.6.0 OUTPUT...]
 
@@ -21,15 +21,18 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 DATA = ROOT / "benchmarks/ratios.csv"
 FIGURES = ROOT / "benchmarks/figures.json"
-_PAGES = (
-    *("README.md", "docs/benchmarks.md"),
-    *("docs/howto/choose-a-backend.md", "docs/howto/choose-a-log.md"),
-)
+_PAGES = ("README.md", "docs/benchmarks.md")
+_HEADLINE = {
+    "custom, 10000 keys: 1 x 32 writers": "A custom machine on one host: writes of 32 threads",
+    "custom, 10000 keys: 3 x 10 writers": "The same on three hosts with etcd: 10 threads on each",
+    "bookings, --workers 1": "A `Machine` in FastAPI: bookings of one worker",
+}
+"""The README's table: the title of each row, and its name there."""
 _HEADINGS = {
     "custom": "A custom state machine",
     "tpcc": "Derived from TPC-C",
-    "file": "connect on a directory",
-    "replicas": "connect on PostgreSQL",
+    "file": "A Machine on a directory",
+    "replicas": "A Machine on PostgreSQL",
     "services": "A web service",
 }
 _PRINTED = re.compile(
@@ -183,6 +186,11 @@ def generated(rows: list[Row], figures: Figures) -> dict[Path, str]:
     """Return the text that the chart and each page should have."""
     measured = [row for row in rows if row["ratio"] or row["rate"]]
     charted = [row for row in measured if row["charted"]]
+    measured += [
+        row | {"table": "headline", "name": _HEADLINE[row["title"]]}
+        for row in measured
+        if row["title"] in _HEADLINE
+    ]
 
     def fill(marked: re.Match[str]) -> str:
         table = _table([row for row in measured if row["table"] == marked[1]])
@@ -194,8 +202,9 @@ def generated(rows: list[Row], figures: Figures) -> dict[Path, str]:
     texts = {ROOT / "docs/ratios.svg": _svg(charted)}
     for page in (ROOT / name for name in _PAGES):
         text = re.sub(r"(?s)<!-- ratios: (\w+) -->.*?<!-- end -->", fill, page.read_text("utf-8"))
-        text = re.sub(r"(?s)(<!-- figures: (\w+), by (\w+) -->).*?<!-- end -->", fill_grid, text)
-        texts[page] = re.sub(r"!\[.*\](?=\(docs/ratios\.svg\))", f"![{_alt_text(charted)}]", text)
+        texts[page] = re.sub(
+            r"(?s)(<!-- figures: (\w+), by (\w+) -->).*?<!-- end -->", fill_grid, text
+        )
     return texts
 
 

@@ -221,7 +221,7 @@ def _report_sqlite(sizes: Sequence[_Data], rounds: int) -> None:
                     reads[data.rows].append(in_new_process(_read_only, where))
                     takeovers[data.rows].append(in_new_process(_take_over, where, pid))
     _report_job("the first query of `readonly=True`, on `sqlite`", reads)
-    _report_job("a takeover after a kill, on `sqlite`", takeovers)
+    _report_job("a failover after a kill, on `sqlite`", takeovers)
 
 
 def run(

@@ -1,4 +1,4 @@
-"""`connect` against SQLAlchemy's ORM on SQLite: in the hosting process, and in a second one.
+"""`connect` against SQLAlchemy's ORM on SQLite: in the primary worker, and in a second one.
 
     python -m benchmarks.orm [--backends sqlite] [--rows 200000] [--kinds get write] [--seconds 0.5]
 

@@ -1,5 +1,6 @@
 """The chart and the tables show what benchmarks/ratios.csv and figures.json hold."""
 
+import re
 import runpy
 from pathlib import Path
 
@@ -15,6 +16,15 @@ def test_the_chart_and_the_tables_match_the_data():
     assert stale == [], "run `python -m benchmarks.chart`"
 
 
+def test_every_measured_table_is_on_the_page_once():
+    page = (BENCHMARKS.parent / "docs/benchmarks.md").read_text("utf-8")
+    measured = {row["table"] for row in chart["read_rows"]()} | {*chart["read_figures"]()}
+
+    shown = re.findall(r"<!-- (?:ratios|figures): (\w+)", page)
+
+    assert sorted(shown) == sorted(measured)
+
+
 def test_the_output_of_a_benchmark_is_entered(capsys):
     compare = runpy.run_path(str(BENCHMARKS / "measure.py"))["compare"]
     for title in ("bookings, --workers 1", "no such row"):
@@ -26,7 +36,8 @@ def test_the_output_of_a_benchmark_is_entered(capsys):
     assert unknown == ["no such row"]
     texts = {path.name: text for path, text in chart["generated"](rows, {}).items()}
     assert "| 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["benchmarks.md"]
-    assert "bookings, 1 worker: 0.25" in texts["README.md"]
+    assert "one worker | 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["README.md"]
+    assert "bookings, 1 worker: 0.25" in texts["ratios.svg"]
     assert ">0.25</text>" in texts["ratios.svg"]
 
 
@@ -47,7 +58,7 @@ def test_a_reported_row_replaces_the_one_with_its_name(capsys):
     chart["enter"]([], figures, capsys.readouterr().out, "9.9")
 
     generated = chart["generated"](chart["read_rows"](), figures)
-    page = {path.name: text for path, text in generated.items()}["choose-a-backend.md"]
+    page = {path.name: text for path, text in generated.items()}["benchmarks.md"]
     head = "| Backend | Chunks of 1 | Release |\n|---|---:|---:|\n"
     assert head + "| a | 2,000/s | 9.9 |\n| b | 1/s | 0.1 |\n" in page
     assert chart["of_other_releases"]([], figures, "9.9") == ["apply"]
