@@ -283,8 +283,21 @@ def recover(target: Target, source: str | None, machine: str | None, as_json: bo
 def record(machine: str, target: Target, file: Path, as_json: bool) -> None:
     """Write the calls in a node's log, and what they do, into FILE.
 
-    Do this before you change the code; it runs the commands again. `histories = [Path(FILE)]` in a
-    MachineTests class then finds calls with other results or changes.
+    Do this before you change the code. `histories = [Path(FILE)]` in a MachineTests class then
+    finds calls with other results or changes.
+
+    It works on any backend, and runs each call again on its logged state, time and seed. Commands
+    run twice while recording and once in each test, including their side effects.
+
+    The test runs each call on the same state, with the newest version of the class. It compares
+    results, fields and timers by value, after converters and defaults. It ignores fields that were
+    added or dropped.
+
+    The test does not compare a call that uses a clock, a random source, the environment or a file,
+    other than `self.now` and `self.random`. Nor does it compare one that behaves differently in the
+    two runs, or whose rows differ from the logged ones, as after an edit of the code. The command
+    lists such calls; `--json` has them in `unchecked`. It may miss a call that depends on the order
+    of a plain `set`, so sort such a set in the command.
     """
     from dengine_sm.application._hosted.conformance.history import record as write
 
