@@ -22,7 +22,7 @@ class Bucket:
     filled: datetime
 
 
-class RateLimiter(Machine, strict=True):
+class RateLimiter(Machine, strict=True, needs_serve=True):
     """Each client may make `burst` calls at once, and `per_second` in the long run."""
 
     buckets: dict[str, Bucket]
@@ -41,7 +41,8 @@ class RateLimiter(Machine, strict=True):
 
 def main(data_dir: Path) -> None:
     """Make ten calls at once."""
-    with connect(RateLimiter, data_dir) as limiter:
+    limiter = connect(RateLimiter, data_dir)
+    with limiter.serve():
         answers = [limiter.execute(RateLimiter.allow, "alice") for _ in range(10)]
         print(f"{sum(answers)} of {len(answers)} calls were allowed")
 

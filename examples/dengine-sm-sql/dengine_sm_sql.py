@@ -1,6 +1,7 @@
 """The backend `sql`: a replicated SQLite database, kept in memory.
 
-After `pip install . ./examples/dengine-sm-sql`, open it with `connect("sql", "data/")`.
+After `pip install . ./examples/dengine-sm-sql`, a service opens it with
+`connect("sql", "data/")`, and calls `serve()` on that connection.
 
 A command or a query is one SQL statement, or a JSON array of a statement and its parameters, such
 as `["INSERT INTO t VALUES (?)", 7]`. The answer is a JSON array of rows, with blobs in hexadecimal.
