@@ -30,6 +30,7 @@ _HEADLINE = {
 """The README's table: the title of each row, and its name there."""
 _HEADINGS = {
     "custom": "A custom state machine",
+    "three": "A custom state machine on three hosts",
     "tpcc": "Derived from TPC-C",
     "file": "A Machine on a directory",
     "replicas": "A Machine on PostgreSQL",
@@ -43,7 +44,7 @@ _PRINTED = re.compile(
 _COUNTED = re.compile(r"^(?P<title>.+?) +count (?P<rate>[\d.]+)$", re.M)
 _REPORTED = re.compile(r"^\[(?P<table>\w+)\] (?P<row>.+?) \| (?P<cells>.+)$", re.M)
 _UNMEASURED = "This has not been measured yet.\n"
-_WIDTH, _LEFT, _RIGHT, _LINE = 720, 236, 660, 20
+_WIDTH, _LEFT, _RIGHT, _LINE = 720, 270, 660, 20
 # The chart has a background of its own, since a page's theme may differ from the system's.
 _STYLE = """
 svg { color: #1f2328; font: 13px system-ui, sans-serif }
@@ -144,7 +145,7 @@ def _svg(rows: list[Row]) -> str:
     shapes += [
         text(one - 12, y + 2 * _LINE, "← slower", "end"),
         text(one + 12, y + 2 * _LINE, "faster →", "start"),
-        text(_WIDTH - 12, y + 2 * _LINE, "log scale; lines show the range", "end"),
+        text(12, y + 2 * _LINE, "log scale; lines show the range", "start"),
     ]
     height = y + 3 * _LINE
     head = [
