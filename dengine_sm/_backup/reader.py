@@ -46,6 +46,7 @@ T = TypeVar("T")
 
 DAMAGE = (ObjectMissingError, CorruptionError, SnapshotCorruptionError)
 """The errors that name a missing or damaged object."""
+_OUTLINE = ("branches/", "snapshots/")
 _RETRIES = 4
 _SHOWN_BRANCHES = 5
 
@@ -104,8 +105,21 @@ class InContinuousBackup:
         self.omits_old_branches, self._known = omits_old_branches, dict[str, Any]()
         self._show(names, number)
 
+    def _settled(self, names: Sequence[str]) -> Sequence[str]:
+        """List the backup again if a branch or a snapshot has come or gone during a listing.
+
+        A listing is not atomic. It may lack both a new snapshot and the objects that have expired
+        because of it. It may still lack ranges, which `_range_with` looks for again.
+        """
+        for _ in range(_RETRIES):
+            listed = [name for name in names if name.startswith(_OUTLINE)]
+            if listed == [name for prefix in _OUTLINE for name in self._target.list(prefix)]:
+                break
+            names = self._target.list("")
+        return names
+
     def _show(self, names: Sequence[str], number: int | None) -> None:
-        self._listings = layout.by_branch(names)
+        self._listings = layout.by_branch(names := self._settled(names))
         self.catalog = Catalog(self._target, self._listings, self._known)
         self.numbers = [*self._listings]
         if not self.numbers:
@@ -297,18 +311,15 @@ class InContinuousBackup:
                 last = max(last, block.last_id.index)
 
     def _range_with(self, span: Span, index: int) -> list[EntryBlock]:
-        """Return a range that has an entry. The writer may merge the listed ones meanwhile."""
+        """Return a range that has an entry; the listed ones may be outdated or incomplete."""
         number, errors = span.branch.number, dict[layout.Range, Exception | None]()
+        listing, prefix = span.listing, f"log/{number:08}/"
         for is_relisted in (False, *[True] * _RETRIES):
-            if is_relisted:
-                found = layout.list_branches(self._target, f"log/{number:08}/").get(number)
-                span.listing.merged = sorted(
-                    {*span.listing.merged, *(found.merged if found else ())}
-                )
-            untried = [one for one in span.listing.holding(index) if one not in errors]
-            if is_relisted and not untried:
-                break
-            for one in untried:
+            # A listing during a merge may lack both the merged range and its sources.
+            if is_relisted and (found := layout.list_branches(self._target, prefix).get(number)):
+                listing.merged = sorted({*listing.merged, *found.merged})
+                listing.ranges = sorted({*listing.ranges, *found.ranges})
+            for one in [one for one in listing.holding(index) if one not in errors]:
                 self._downloads.begin(self._from(span, one))
                 try:
                     content = self._downloads.range(layout.range_name(number, *one))
@@ -332,6 +343,8 @@ class InContinuousBackup:
             copy = spans[0].listing.copies[start.index][-1]
             name = layout.manifest_name(spans[0].branch.number, start.index, copy)
             is_gone = name not in self._target.list(name)
+        elif start.index < self.starts()[0].index:  # it was read before a `refresh`
+            is_gone = True
         else:
             first = self._spans[0]
             name = layout.range_name(first.branch.number, 1)

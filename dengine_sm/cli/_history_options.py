@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from dengine_sm._backup.reader import InContinuousBackup
+from dengine_sm._backup.reader import InContinuousBackup, despite_expiry
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment, moment
 from dengine_sm._history import wire
@@ -57,8 +57,13 @@ def read_range(
         else:
             data = target.data()
             place = target.config() if data.kind is Kind.LOG else data
-            found = stack.enter_context(open_source(place, scratch, branch))
-            log_range = _range_in(found, since, until)
+
+            def read() -> LogRange:
+                files = Path(mkdtemp(dir=scratch))
+                found = stack.enter_context(open_source(place, files, branch))
+                return _range_in(found, since, until)
+
+            log_range = despite_expiry(read)
         if until is not None:
             asked = f"{until} is " if until.index is None else "at "
             click.echo(asked + log_range.last.shown(until.zone), err=True)
