@@ -3,6 +3,10 @@
 A custom machine's commands may be short and yet slow, so a snapshot is also due by the time that
 a replay would take. Such an *interim* snapshot is no part of the history: it stays on this host,
 and the next snapshot replaces it.
+
+The snapshot that a custom machine takes at a clean stop is no reason to purge. Without a retention,
+up to 16 snapshots stay after it, within `min_log_bytes`, and an embedded log below 1 MiB stays
+whole. A node of a cluster waits up to two minutes for that snapshot.
 """
 
 from __future__ import annotations

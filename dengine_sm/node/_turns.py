@@ -2,6 +2,9 @@
 
 Each host appends what it is doing to the shared log, so all hosts see the same order. Of several
 that stop at once, the last one in that order therefore finds that none remains.
+
+The others wait for the saving host until it has been silent for 30 s, and for ten minutes at most.
+All take a snapshot together if replicas are compared, on request, and when the version changes.
 """
 
 from __future__ import annotations
