@@ -263,8 +263,8 @@ class BackupSection:
     auto_restore: bool = attrs.field(default=False, validator=instance_of(bool))
     """Restore an empty `data_dir` from `target`, and become the writer of that backup.
 
-    This is for a container without a persistent disk. A node that has lost its backup to another
-    node accepts no writes.
+    This is for a container without a persistent disk. A running node with this key looks for a
+    successor at each `interval_s`. It then uploads its last commits, and accepts no more writes.
 
     It needs a `target` and the log `embedded`. The directory does not remember this key.
     """

@@ -4,6 +4,9 @@ A node has a `shipper`, whose thread calls the `schedule`. That runs the `rounds
 with the `writer`, which asks `ownership` before it writes. Between rounds, the `keeper` uploads
 snapshots and checks the backup, and then `merging` and `expiry` delete what is covered.
 
+With `auto_restore`, an idle round makes one read, to look for the fence of a successor; `takeover`
+describes the handover.
+
 While commits arrive, each round makes one upload and two reads. About once a minute, the node lists
 the backup, and merges the uploads into objects of up to 4 MiB. It deletes an object only after it
 has uploaded and read back another that covers it. It merges only its own timeline (`Branch`), and

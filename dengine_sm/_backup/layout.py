@@ -4,6 +4,7 @@
     log/BRANCH/FIRST                a range of the log as it was shipped, named by its first index
     log/BRANCH/FIRST-LAST           a range that was merged from others, and replaces them
     ends/BRANCH/INDEX               a `Mark`; shows that ranges up to the index have existed
+    closed/BRANCH/INDEX             empty; the writer acknowledges no command after the index
     snapshots/BRANCH/INDEX[-COPY]   a `Manifest`, written after its parts
     parts/BRANCH/INDEX-UPLOAD/N     a piece of a snapshot's tar archive, or of a large range
 
@@ -24,10 +25,13 @@ their fields. A range is CBOR, or above 12 MiB a map with the `prefix` and `coun
 A merged range has up to 4 MiB. Its sources are deleted after it was read back, so ranges may
 overlap. COPY counts the earlier uploads of the same snapshot, and the highest one is read. The
 `settings` of a mark are the writer's retention and a digest of its schema, for `auto_restore`.
+They have an `interval_s` if the writer hands the backup over.
 
 A restored directory opens a new branch, and so does a writer that has purged entries before it
 uploaded them. `auto_restore` first creates a branch without a parent or objects, which fences the
-previous writer; readers skip it.
+previous writer; readers skip it. A writer with `auto_restore` creates a closing object in answer to
+a fence, and at a clean stop. It deletes that object when it starts again. Release 0.5.0 ignores
+closing objects, and writes none.
 
 A writer reads its mark before each upload, and replaces the mark before it deletes ranges. So a
 second writer notices the first even after a merge. A mark is written about once a minute and at a
@@ -92,6 +96,11 @@ class Branch:
         """Whether it has a parent, and no gap after that."""
         return bool(self.parent) and self.fork == self.start.index
 
+    @property
+    def is_fence(self) -> bool:
+        """Whether it only asks for the backup; its owner has no log yet, and so no `Note.place`."""
+        return self.owner.endswith("-") and not self.parent
+
 
 @attrs.frozen
 class Parts:
@@ -153,6 +162,7 @@ class Listing:
     """The first index of each range that was not merged."""
     merged: list[Range] = attrs.field(factory=list)
     ends: list[int] = attrs.field(factory=list)
+    closings: list[int] = attrs.field(factory=list)
     copies: dict[int, list[int]] = attrs.field(factory=dict)
     """The numbers of the manifests at each index."""
     parts: list[tuple[int, str]] = attrs.field(factory=list)
@@ -198,6 +208,16 @@ def end_name(branch: int, last_index: int) -> str:
     return f"ends/{branch:08}/{last_index:020}"
 
 
+def closing_name(branch: int, last_index: int) -> str:
+    """Return the name of a closing object."""
+    return f"closed/{branch:08}/{last_index:020}"
+
+
+def list_closings(target: BackupTarget, branch: int) -> Sequence[str]:
+    """Return the names of a branch's closing objects."""
+    return target.list(f"closed/{branch:08}/")
+
+
 def manifest_name(branch: int, index: int, copy: int = 0) -> str:
     """Return the name of a manifest; `copy` counts the earlier uploads of the same snapshot."""
     return f"snapshots/{branch:08}/{index:020}" + f"-{copy:08}" * bool(copy)
@@ -231,6 +251,9 @@ def by_branch(names: Iterable[str]) -> dict[int, Listing]:
                 found[int(branch)].merged.append(Range(int(index), int(last)))
             case ("ends", branch, str(index), None, None):
                 found[int(branch)].ends.append(int(index))
+            case ("closed", branch, str(index), None, None) if int(branch) in found:
+                # Alone, it is no branch: the expiry of 0.5.0 leaves it behind.
+                found[int(branch)].closings.append(int(index))
             case ("snapshots", branch, str(index), copy, None) if (copy or "0").isdecimal():
                 found[int(branch)].copies.setdefault(int(index), []).append(int(copy or 0))
             case ("parts", branch, str(index), str(), str()):

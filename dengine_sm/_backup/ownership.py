@@ -16,6 +16,7 @@ At a start, `decide` gives these results:
   upload a commit keeps the backup.
 - A writer that was rolled back, as by `recover` or a volume snapshot, starts and reports an error.
   So does one that was replaced; it notices that at its next upload, or within about a minute.
+  With `auto_restore`, it notices that within an interval, and hands the backup over.
 """
 
 from __future__ import annotations
@@ -195,6 +196,11 @@ def decide(
     return Decision(Verdict.BRANCH if seen.has_gap else Verdict.CONTINUE)
 
 
+def restore_command(target: str, path: Path) -> str:
+    """Return the command that replaces a lost data directory."""
+    return shlex.join(["dengine-sm", "restore", target, "--target", str(path), "--take-over"])
+
+
 def _for_empty_directory(path: Path, target: str, seen: Seen) -> Decision:
     """Start no empty service in the place of one whose disk was lost."""
     if seen.outage:
@@ -205,9 +211,8 @@ def _for_empty_directory(path: Path, target: str, seen: Seen) -> Decision:
     if seen.has_objects or seen.newest:
         return _refuse(
             f"{path}: is empty, but {target} has a backup. If its writer has lost its disk and has "
-            f"stopped, run: dengine-sm restore {shlex.quote(target)} --target "
-            f"{shlex.quote(str(path))} --take-over\nA new service needs a target of its own. For a "
-            "container without a lasting disk, set [backup] auto_restore"
+            f"stopped, run: {restore_command(target, path)}\nA new service needs a target of its "
+            "own. For a container without a lasting disk, set [backup] auto_restore"
         )
     return Decision(Verdict.BRANCH)
 

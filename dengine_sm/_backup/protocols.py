@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -13,8 +13,23 @@ from dengine_sm.log.contract import CommitLog
 from dengine_sm.snapshots import PublishedSnapshot
 
 
+class Gate(Protocol):
+    """Ends the writing of a node that hands its backup over; the backup's thread uses it."""
+
+    is_closed: bool
+    """Once this is set, no further append begins."""
+    appends: int
+    """How many appends are under way."""
+    end_jobs: Callable[[float], Coroutine[Any, Any, None]]
+    """Ends the timers and the tasks; running tasks get so many seconds to commit their outcomes."""
+
+
 class ShippedNode(Protocol):
     """What the shipper needs of a node."""
+
+    @property
+    def gate(self) -> Gate | None:
+        """None unless the node hands its backup over."""
 
     @property
     def data_dir(self) -> Path: ...

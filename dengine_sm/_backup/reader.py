@@ -339,12 +339,14 @@ class InContinuousBackup:
 
     def _require_retained(self, start: LogId) -> None:
         """Raise `ExpiredError` if a start is gone; the writer deletes it before what it needs."""
+        if start.index not in self._snapshots:  # a takeover reads on from any position
+            if not (earlier := [one for one in self.starts() if one.index <= start.index]):
+                raise self._expired()
+            start = earlier[-1]
         if spans := self._snapshots.get(start.index):
             copy = spans[0].listing.copies[start.index][-1]
             name = layout.manifest_name(spans[0].branch.number, start.index, copy)
             is_gone = name not in self._target.list(name)
-        elif start.index < self.starts()[0].index:  # it was read before a `refresh`
-            is_gone = True
         else:
             first = self._spans[0]
             name = layout.range_name(first.branch.number, 1)

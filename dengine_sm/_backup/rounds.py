@@ -8,7 +8,7 @@ import math
 import os
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, NoReturn
@@ -17,9 +17,10 @@ import attrs
 
 from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import Note, write_note
-from dengine_sm._backup.protocols import BackupClock, ShippedNode
+from dengine_sm._backup.protocols import BackupClock, Gate, ShippedNode
 from dengine_sm._backup.ranges import KnownRanges
 from dengine_sm._backup.retries import BRIEF_S, RetryingTarget
+from dengine_sm._backup.takeover import handover_s
 from dengine_sm._backup.writer import BranchWriter, OtherWriterError, Source
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm.backup import BackupTarget, ObjectExistsError, ObjectMissingError
@@ -31,6 +32,9 @@ RETRY_S = 0.8
 """The time after a round that has failed, at most."""
 SILENT_S = 10.0
 """A request that takes longer counts as an outage."""
+_TASKS_SHARE = 0.2
+"""The part of a successor's patience that running tasks get to end."""
+_APPEND_POLL_S = 0.002
 
 logger = logging.getLogger("dengine_sm.backup")
 
@@ -75,6 +79,8 @@ class Rounds:
         """Why the directory may not write the backup; no retry changes that."""
         self._errors: dict[str, str] = {}
         """Why the "log" is not shipped, the "upkeep" has failed, or there is a "loss"."""
+        self.is_stopping = False
+        """Whether the node accepts no more commands, and stops."""
         self.caught_up_s = note.behind_since_ms / 1000 or clock.wall()
         self.due_s = -math.inf
         """When the next round is due."""
@@ -181,13 +187,12 @@ class Rounds:
         self._progress()
         began_s, is_new = self._clock.wall(), self.writer is None
         writer = self.writer or self._reopen()
-        waits = bool(self.waiting(writer.end))
+        waits, gate = bool(self.waiting(writer.end)), self._node.gate
         ships = is_new or is_urgent or (is_due if waits else is_check)
         if ships or is_check:
             writer.require_own()
-            for end in writer.ship(self.known) if ships else ():
-                self.reached = end
-                self._progress()
+            if ships:
+                self._copy_log(writer)
             if (
                 is_urgent
                 or writer.marked < mark
@@ -196,7 +201,10 @@ class Rounds:
                 writer.mark()
             if is_urgent or is_check:
                 writer.drop_old_marks()
-            writer.confirm()
+            if self.is_stopping and is_urgent and gate:
+                self._close(writer, gate)
+        if ships or is_check or (is_due and gate):
+            self._confirm(writer)
         if writer.is_restorable and not self.has_failed("loss"):
             if ships or is_check:
                 self.shipped = writer.end
@@ -206,9 +214,44 @@ class Rounds:
                 self._remember(behind_since_ms=0)
         return writer
 
+    def _copy_log(self, writer: BranchWriter) -> None:
+        for end in writer.ship(self.known):
+            self.reached = end
+            self._progress()
+
+    def _confirm(self, writer: BranchWriter) -> None:
+        """Raise `OtherWriterError` if there is a fence, after any handover."""
+        try:
+            writer.confirm()
+        except OtherWriterError:
+            if gate := self._node.gate:
+                self._hand_over(writer, gate)
+            raise
+
+    def _hand_over(self, writer: BranchWriter, gate: Gate) -> None:
+        if not gate.is_closed:
+            # The successor repeats each task whose outcome is not in the log.
+            grace_s = _TASKS_SHARE * handover_s(self._interval_s)
+            wait([asyncio.run_coroutine_threadsafe(gate.end_jobs(grace_s), self._loop)], grace_s)
+        self._close(writer, gate)
+        if writer.is_closed:
+            logger.warning("%s: is handed over at position %d", self.note.target, writer.end)
+
+    def _close(self, writer: BranchWriter, gate: Gate) -> None:
+        """Refuse further commands, ship the rest, and create the closing object."""
+        gate.is_closed = True
+        while gate.appends:  # their commands will be acknowledged
+            self.pause(_APPEND_POLL_S)
+        if not writer.is_closed:
+            self._copy_log(writer)
+            if writer.is_restorable:  # otherwise a successor restores an earlier branch
+                writer.close()
+
     def _reopen(self) -> BranchWriter:
         files, last = self._node.data_dir / "log", self._node.log.last_log_id.index
         source = Source(files, self.note, self.format, last, self._new_start, self._node.settings)
+        if self._node.gate:
+            source = attrs.evolve(source, interval_s=self._interval_s)
         now_ms = int(self._clock.wall() * 1000)
         writer = self.writer = BranchWriter.open(self.target, source, self._branch, now_ms)
         self._branch, self.reached = writer.branch, writer.end

@@ -21,7 +21,7 @@ from dengine_sm.snapshots import PublishedSnapshot
 T = TypeVar("T")
 
 CHECK_S = 61.0
-"""The time between two checks. An idle node makes no other requests."""
+"""The time between two checks. An idle node makes no other requests, except to find a fence."""
 _NAMES_PER_CHECK = 20_000
 """A backup with more objects, as one that was never merged, is listed less often in proportion."""
 RETRY_UPKEEP_S = 30.0
@@ -64,6 +64,7 @@ class Schedule:
     def close(self) -> None:
         """Make the next step the last one."""
         self._closing_s, self._rounds.patience_s = self._clock.now(), CLOSE_S
+        self._rounds.is_stopping = True
         self.wake.set()
 
     def step(self, now: float) -> float | None:
@@ -107,6 +108,9 @@ class Schedule:
         try:
             self._keep(writer, snapshot, is_check, index if erases else None)
         except OtherWriterError as exc:
+            if self._node.gate:
+                with suppress(Exception):  # the round has reported it
+                    rounds.fence(0)  # this hands the backup over
             rounds.give_up(exc)
         except Exception as exc:
             self._merging, self._check_due_s = None, -math.inf

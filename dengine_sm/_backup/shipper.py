@@ -95,6 +95,11 @@ def checked_target(config: NodeConfig, has_own_log: bool) -> str:
     return name
 
 
+def shown_target(where: str, name: str) -> str:
+    """Return a target as a user can pass it to a command; `name` is that of the opened target."""
+    return masked(inputs.unquote(where)) if inputs.scheme(name) else name
+
+
 class Shipper:
     """The node's side of the backup: starts and ends the thread, and reports how far it has come.
 
@@ -134,8 +139,7 @@ class Shipper:
         note, name, is_new = old, old.target, self._node.is_new
         if where:
             self._target = open_target(where)
-            is_url = inputs.scheme(self._target.name)
-            name = masked(inputs.unquote(where)) if is_url else self._target.name
+            name = shown_target(where, self._target.name)
         if is_new:
             note = Note(name)
             await self._refuse_lost_disk(note)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
@@ -32,13 +33,23 @@ from dengine_sm._base.format_names import (
 )
 from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm.backup import BackupTarget, ObjectExistsError
+from dengine_sm.config import BackupSection
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.log._embedded import create_log
 from dengine_sm.log._version_entries import first_change
+from dengine_sm.snapshots import SnapshotStore
+
+_LOOKS = 50
+"""How often a successor looks for the closing object while it waits."""
 
 logger = logging.getLogger("dengine_sm.backup")
+
+
+def handover_s(interval_s: float) -> float:
+    """Return how long a successor waits for a writer; a short interval makes no request faster."""
+    return 3 * max(interval_s, BackupSection().interval_s)
 
 
 def has_backup(target: BackupTarget) -> bool:
@@ -55,21 +66,32 @@ class Takeover:
     """Fills an empty directory with the newest state of a backup, and opens a branch after it.
 
     The previous writer may be live, as in a rolling deploy. After each shipment, it looks for the
-    record of the next branch, and gives up if that exists. So the order is:
+    record of the next branch, and gives up if that exists. With `auto_restore`, it looks at each
+    interval, and first ships all that it has acknowledged. So the order is:
 
-    1. Read the backup. A failure up to here leaves the previous writer alone.
+    1. Read the backup, and rehearse the start. A failure up to here leaves the writer alone.
     2. Create the next record as a fence. That branch stays empty, and readers skip it.
-    3. Read what was shipped meanwhile. That includes all that the writer has reported as shipped.
-    4. Create the record after the fence, which fails if another takeover has made it its fence.
+    3. Wait for the writer's closing object, for `handover_s` at most.
+    4. Read what was shipped meanwhile. That includes all that the writer has reported as shipped.
+    5. Create the record after the fence, which fails if another takeover has made it its fence.
 
     Args:
         target: has a backup.
         scratch: for downloads.
         progress: is called between requests, and may raise to end the restore.
+        silent: the branches whose writers have not answered earlier attempts; this one adds to it.
+            If each attempt waited for them again, two successors would overtake each other forever.
     """
 
-    def __init__(self, target: BackupTarget, scratch: Path, progress: Callable[[], None]) -> None:
-        self._target, self._scratch, self._progress = target, scratch, progress
+    def __init__(
+        self,
+        target: BackupTarget,
+        scratch: Path,
+        progress: Callable[[], None],
+        silent: set[int] | None = None,
+    ) -> None:
+        self._target, self._scratch = _retrying(target, READ_S), scratch
+        self._progress, self._silent = progress, set() if silent is None else silent
         self._backup = InContinuousBackup(target, scratch, omits_old_branches=True)
         self._last = LogId.ZERO
         """The last entry that was read."""
@@ -84,49 +106,72 @@ class Takeover:
 
     def settings(self) -> dict[str, Any]:
         """Return those of the last writer that has left a sound mark; none for 0.4.0."""
-        target = _retrying(self._target, READ_S)
+        return self._last_writer()[1]
+
+    def _last_writer(self) -> tuple[int, dict[str, Any]]:
+        """Return its branch and its settings. A writer has a mark before its node serves."""
+        target = self._target
         for number, listing in reversed(self._backup.catalog.listings.items()):
             # A live writer may have replaced the mark that was listed.
             for _ in range(3 * bool(ends := listing.ends)):
                 with suppress(*LOST):
-                    return layout.read_mark(target, number, ends[-1]).settings
+                    return number, layout.read_mark(target, number, ends[-1]).settings
                 found = layout.list_branches(target, f"ends/{number:08}/")
                 ends = found[number].ends if found else ends
-        return {}
+        return 0, {}
 
-    def copy(self, directory: Path) -> None:
-        """Restore into a scratch directory, and leave the writer alone."""
-        time_ms = self._fetch_snapshot(directory / "snapshots")
-        create_log(directory / "log", self._last, (time_ms, 0), self._blocks())
-        self._last, self._first_format = LogId.ZERO, ""
+    def may_have_writer(self) -> bool:
+        """Tell whether an instance may be serving, which a fence would stop."""
+        return not self._is_closed(self._backup.branch.number)
 
-    def run(self, data_dir: Path, accept: Callable[[str], None]) -> None:
+    def _is_closed(self, number: int) -> bool:
+        # A writer without `auto_restore` may have continued the branch after a closing object.
+        least = layout.closing_name(number, self._backup.catalog.listings[number].reach)
+        return any(name >= least for name in layout.list_closings(self._target, number))
+
+    def copy(self, data_dir: Path, start: LogId, time_ms: int) -> Path:
+        """Return a scratch directory with the snapshot that was fetched, and the log after it."""
+        directory = self._scratch / "trial"
+        for path in SnapshotStore(data_dir / "snapshots").paths() if start.index else ():
+            shutil.copytree(path, directory / "snapshots" / path.name)
+        create_log(directory / "log", start, (time_ms, 0), self._backup.blocks(start))
+        return directory
+
+    def run(
+        self,
+        data_dir: Path,
+        accept: Callable[[str], None],
+        rehearse: Callable[[Path], None] | None = None,
+    ) -> None:
         """Restore and take over.
 
         Args:
             data_dir: empty, and locked; the caller empties it again after an error.
             accept: is given the format at the log's first entry, and raises if the node cannot
                 start on that.
+            rehearse: is given a copy of the restored directory, and raises if no node starts there.
 
         Raises:
             ExpiredError: the backup has changed so that the restore has to begin again.
         """
         name, stored = self._target.name, self._backup.format
         logger.warning("%s: is empty, so it is restored from %s", data_dir, name)
-        time_ms, fence = self._fetch_snapshot(data_dir / "snapshots"), self._backup.numbers[-1] + 1
+        time_ms, fence = self._fetch_snapshot(data_dir / "snapshots"), 0
         note = Note(token=secrets.token_hex(16))
 
         def blocks() -> Iterator[EntryBlock]:
+            nonlocal fence
             yield from self._blocks()
             accept(self._first_format or stored)
-            self._open_branch(fence, note.owner)
-            earlier = self._backup.branch
-            self._backup.refresh()
-            if self._backup.branch != earlier:
-                raise ExpiredError(f"{name}: has got a new branch while it was read; try again")
-            yield from self._blocks()
+            if rehearse:
+                rehearse(self.copy(data_dir, start, time_ms))
+            yield from self._news()  # the old instance serves on meanwhile
+            self._open_branch(fence := self._backup.numbers[-1] + 1, note.owner)
+            yield from self._news()
+            if self._wait_for_writer():
+                yield from self._news()
 
-        create_log(data_dir / "log", self._last, (time_ms, 0), blocks())
+        create_log(data_dir / "log", start := self._last, (time_ms, 0), blocks())
         note, index = attrs.evolve(note, place=place_of(data_dir)), self._last.index
         self._open_branch(fence + 1, note.owner, self._backup.parent_at(index))
         write_note(data_dir, note)
@@ -137,6 +182,34 @@ class Takeover:
             )
         logger.warning(text, data_dir, index, name)
 
+    def _news(self) -> Iterator[EntryBlock]:
+        """Yield the entries that were shipped since the last listing."""
+        earlier = self._backup.branch
+        self._backup.refresh()
+        if self._backup.branch != earlier:
+            text = f"{self._target.name}: has got a new branch while it was read; try again"
+            raise ExpiredError(text)
+        yield from self._blocks()
+
+    def _wait_for_writer(self) -> bool:
+        """Wait for the closing object; return False if the writer is not one that hands over."""
+        number, settings = self._last_writer()
+        if "interval_s" not in settings:
+            return False
+        patience_s = 0 if number in self._silent else handover_s(settings["interval_s"])
+        deadline_s = time.monotonic() + patience_s
+        while not self._is_closed(number):
+            self._progress()
+            if time.monotonic() >= deadline_s:
+                self._silent.add(number)
+                text = (
+                    "%s: its writer has not handed over; commits that it has not uploaded are lost"
+                )
+                logger.warning(text, self._target.name)
+                break
+            time.sleep(min(patience_s / _LOOKS, 1.0))
+        return True
+
     def _open_branch(self, number: int, owner: str, parent: int = 0) -> None:
         self._progress()
         # The format stays: only a later entry may bring the log to the version of this code.
@@ -144,7 +217,7 @@ class Takeover:
         fork = self._last.index if parent else 0
         branch = Branch(number, *facts, time.time_ns() // 10**6, self._last, parent, fork)
         try:
-            layout.write_branch(_retrying(self._target, READ_S), branch)
+            layout.write_branch(self._target, branch)
         except ObjectExistsError as exc:
             text = f"{self._target.name}: another instance is taking it over; try again"
             raise ExpiredError(text) from exc

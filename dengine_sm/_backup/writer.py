@@ -96,6 +96,8 @@ class Source:
     """Returns the position of a new snapshot, or `ZERO` for a new directory."""
     settings: Callable[[], dict[str, Any]] = dict
     """Returns those of a mark."""
+    interval_s: float = 0.0
+    """How often the writer looks for a fence; 0 unless it hands the backup over."""
 
 
 class BranchWriter:
@@ -109,7 +111,7 @@ class BranchWriter:
         self, target: RetryingTarget, source: Source, branch: Branch, end: LogId, found: Listing
     ) -> None:
         self._target, self.log, self.branch = target, source.log, branch
-        self._settings = source.settings
+        self._source = source
         self.end = end.index
         """The index of the last entry in the branch."""
         self.snapshot = max(found.snapshots, default=0)
@@ -117,9 +119,19 @@ class BranchWriter:
         self._tail = Tail(self.log, end, has_node=True)
         self._ends, self.settled = found.ends, 0
         if self._ends:
-            self.settled = min(self._read_mark().settled, self.end)
+            self.settled = min((mark := self._read_mark()).settled, self.end)
+            if source.interval_s not in (0, mark.settings.get("interval_s")):
+                # A successor waits for as long as the mark tells it to.
+                target.delete(layout.end_name(branch.number, self._ends.pop()))
+                self.mark()
         else:
             self.mark()
+        self.is_closed = False
+        """Whether it has created a closing object."""
+        # This precedes `confirm`, and a successor creates its fence before it looks for these.
+        # So either the successor waits, or this writer sees the fence before its node serves.
+        if source.interval_s and (closings := layout.list_closings(target, branch.number)):
+            target.delete_many(closings)
 
     @classmethod
     def open(
@@ -140,6 +152,8 @@ class BranchWriter:
         seen = survey(target, note)
         if earlier and _has_vanished(target, earlier, seen.newest):
             seen = Seen(newest=earlier)
+        if fenced := _fenced_branch(target, source, seen.newest):
+            seen = Seen(newest=fenced)
         newest = seen.newest
         parent, fork = (note.parent, note.fork) if newest else (0, 0)
         if newest and newest.owner == note.owner:
@@ -151,6 +165,8 @@ class BranchWriter:
             if not _has_record(target, newest.number):
                 layout.write_branch(target, newest)
             return cls(target, source, newest, end, found)
+        if fenced:
+            raise taken_over(target, fenced.number + 1)
         if (start := _shared_entry(target, log, parent, fork)) is None:
             start = source.new_start()
             parent, fork = (0, 0) if start.index <= fork else (parent, fork)
@@ -200,9 +216,16 @@ class BranchWriter:
     def mark(self) -> None:
         """Record where the ranges end; nothing else would show that the newest are missing."""
         if self.end > max(self._ends, default=-1):
-            mark = layout.Mark(self.branch, self.settled, self._settings())
+            settings, interval_s = self._source.settings(), self._source.interval_s
+            settings |= {"interval_s": interval_s} if interval_s else {}
+            mark = layout.Mark(self.branch, self.settled, settings)
             layout.write_mark(self._target, self.branch.number, self.end, mark)
             self._ends.append(self.end)
+
+    def close(self) -> None:
+        """Tell a successor that the branch has every command that this node acknowledges."""
+        layout.write_object(self._target, layout.closing_name(self.branch.number, self.end), b"")
+        self.is_closed = True
 
     def drop_old_marks(self) -> None:
         """Make a second writer of the branch look for its place again."""
@@ -241,6 +264,16 @@ def _has_record(target: BackupTarget, number: int) -> bool:
         target.read(layout.branch_name(number))
         return True
     return False
+
+
+def _fenced_branch(target: BackupTarget, source: Source, newest: Branch | None) -> Branch | None:
+    """Return the directory's branch if only fences follow it, so that it can still hand over."""
+    if not (source.interval_s and newest and newest.is_fence):
+        return None
+    with suppress(*LOST):
+        while newest.is_fence:
+            newest = layout.read_branch(target, newest.number - 1)
+    return newest if newest.owner == source.note.owner else None
 
 
 def _has_vanished(target: BackupTarget, branch: Branch, newest: Branch | None) -> bool:

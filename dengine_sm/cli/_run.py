@@ -44,6 +44,8 @@ from dengine_sm.cli._types import InputFile, OutputFile, as_typed, file_name
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._internal import build_as
+from dengine_sm.node._role import Role
 
 _FAREWELL_S = 0.1
 _SWITCH_S = 0.0001
@@ -167,7 +169,8 @@ async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None
     builder = NodeBuilder(config)
     if machine is not None:
         builder.state_machine(import_machine(machine))
-    async with builder.build() as node, _server(node) as address:
+    node: Node = build_as(Role(check_server=lambda: _check_server(node)), builder)
+    async with node, _server(node) as address:
         gc.freeze()  # modules and classes stay: collections need not look at them again
         serving = asyncio.create_task(_until_told(node))
         await asyncio.sleep(0)  # it handles signals from here on
@@ -192,6 +195,12 @@ async def _until_told(node: Node) -> None:
     for task in (*tasks, feeding):
         task.cancel()
     await done.pop()
+
+
+async def _check_server(node: Node) -> None:
+    from dengine_sm.server._server import check_server
+
+    await check_server(node)
 
 
 @contextlib.asynccontextmanager

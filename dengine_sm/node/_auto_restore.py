@@ -1,4 +1,24 @@
-"""`[backup] auto_restore`: the backup holds the data, and the directory may be lost at any time."""
+"""`[backup] auto_restore`: the backup holds the data, and the directory may be lost at any time.
+
+A start restores an empty directory, or one that a killed restore has left. If the target has no
+backup, a new service starts, unless `require_data` is set. If the target is out of reach or cannot
+be restored, the start fails. A directory with data starts as usual, unless another instance has
+taken its backup over; it then fails until it is emptied. Of several workers on one directory, one
+restores it, and the others wait.
+
+The restore reads the newest snapshot and the log after it. Earlier history stays in the backup.
+Each takeover uses two timeline numbers, of which the first stays empty; see `Takeover`.
+
+Before it asks for the backup, the new instance checks its server's port and certificates, and
+starts a node on a copy of the data. So a damaged backup, an unreadable state or a bad deploy leaves
+the old instance alone. That trial doubles the time of the start. It is left out if the old instance
+has stopped cleanly, unless the schema of a `Machine` was edited.
+
+A displaced instance does not exit, because its replacement would take the backup over in turn. If
+it could not hand over, the new instance has everything up to its last `shipped_index`. Its
+directory keeps the lost commits, after the position that the new instance has logged, and `history`
+lists them.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +42,7 @@ from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, NotRunn
 from dengine_sm.files import remove_directory
 from dengine_sm.log.contract import Batch, CommitLog
 from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._role import Role
 from dengine_sm.node._start_checks import check_formats
 
 
@@ -54,7 +75,7 @@ async def restore_if_empty(
     source: MachineSource,
     schema: bytes,
     try_start: Callable[[Path], Coroutine[Any, Any, None]],
-    keep_history: Callable[[HistorySection], None],
+    role: Role,
 ) -> None:
     """Restore an empty or half restored directory, which then stays locked for the node.
 
@@ -64,10 +85,13 @@ async def restore_if_empty(
         source: of the state machine.
         schema: a digest of that of a `Machine`; otherwise empty.
         try_start: starts and stops a node on another directory.
-        keep_history: is given the retention of the previous writer.
+        role: of the node.
     """
     if not await in_thread(directory.lock_if_unfilled):
         return
+    if role.check_server is not None:
+        await role.check_server()
+    silent = set[int]()
     is_cancelled, loop, readable = threading.Event(), asyncio.get_running_loop(), source.formats()
 
     def progress() -> None:
@@ -78,10 +102,10 @@ async def restore_if_empty(
         directory.expect("", format)
         check_formats(source, directory.path)
 
-    def rehearse(takeover: Takeover, copy: Path) -> None:
-        """Let a deploy fail while the previous instance still has the backup."""
+    def rehearse(copy: Path) -> None:
+        """Let a start fail while the previous instance still has the backup."""
         try:
-            takeover.copy(copy)
+            DataDirectory(copy).expect("", directory.format)
             asyncio.run_coroutine_threadsafe(try_start(copy), loop).result()
         finally:
             source.discard_tree(copy)
@@ -92,14 +116,14 @@ async def restore_if_empty(
             if not has_backup(target):
                 return
             with directory.restoring() as scratch:
-                takeover = Takeover(target, scratch, progress)
+                takeover = Takeover(target, scratch, progress, silent)
                 takeover.check_format(readable)
                 settings = takeover.settings()
-                if schema and schema != settings.get("schema"):
-                    rehearse(takeover, scratch / "trial")
+                is_deploy = bool(schema) and schema != settings.get("schema")
                 if (history := HistorySection(*settings.get("history", ()))) != HistorySection():
-                    keep_history(history)
-                takeover.run(directory.path, accept)
+                    role.keep_history(history)
+                needs_trial = is_deploy or takeover.may_have_writer()
+                takeover.run(directory.path, accept, rehearse if needs_trial else None)
 
     restoring = asyncio.ensure_future(in_thread(despite_expiry, restore))
     try:
@@ -115,10 +139,25 @@ async def restore_if_empty(
 
 
 class Fence:
-    """Stands before the log, and refuses appends as a full disk does once the backup is lost."""
+    """Stands before the log, and refuses appends as a full disk does once the backup is lost.
 
-    def __init__(self, log: CommitLog, shipper: Callable[[], Shipper], data_dir: Path) -> None:
-        self._log, self._shipper, self._path = log, shipper, data_dir
+    It implements `Gate` of `_backup/protocols.py`.
+    """
+
+    def __init__(
+        self,
+        log: CommitLog,
+        shipper: Callable[[], Shipper],
+        data_dir: Path,
+        end_jobs: Callable[[float], Coroutine[Any, Any, None]],
+    ) -> None:
+        self._log, self._shipper, self._path, self.end_jobs = log, shipper, data_dir, end_jobs
+        self.is_closed, self.appends = False, 0
+
+    @property
+    def is_refusing(self) -> bool:
+        """Whether the backup is being handed over, or is lost."""
+        return self.is_closed or self._shipper().is_displaced
 
     @property
     def max_append_bytes(self) -> int:
@@ -127,21 +166,27 @@ class Fence:
 
     async def append(self, batch: Batch) -> None:
         """Append a batch, or fail it."""
-        if self._shipper().is_displaced:
-            batch.fail(self._refusal())
-        else:
-            await self._log.append(batch)
+        # The backup's thread sets `is_closed`, and then reads the count. So the count comes first.
+        self.appends += 1
+        try:
+            if self.is_refusing:
+                batch.fail(self._refusal())
+            else:
+                await self._log.append(batch)
+        finally:
+            self.appends -= 1
 
     def check(self) -> None:
         """Refuse a start without the backup."""
-        if self._shipper().is_displaced:
+        if self.is_refusing:
             raise self._refusal()
 
     def _refusal(self) -> CommitLogError:
         status = self._shipper().status()
         assert status is not None
+        cause = status.error or "another instance is taking it over"
         return CommitLogError(
             f"this instance has lost its backup {status.target}, so it accepts no writes "
             "(backup.auto_restore). To go on from the backup's state, stop it, move "
-            f"{self._path} aside, and start it again. The cause: {status.error}"
+            f"{self._path} aside, and start it again. The cause: {cause}"
         )

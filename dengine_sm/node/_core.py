@@ -19,7 +19,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, cast
 
-from dengine_sm._backup.shipper import Shipper, checked_target, is_embedded
+from dengine_sm._backup.shipper import Shipper, checked_target, is_embedded, shown_target
 from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
 from dengine_sm._base.signatures import attribute, offered
@@ -128,7 +128,7 @@ class NodeCore:
         self._polling = offered(self.shared, SupportsHurry)
         self.directory = DataDirectory(config.node.data_dir, is_cache=is_cache(config))
         check_setting(config, has_own_log := is_embedded(log, self.directory.path))
-        checked_target(config, has_own_log)
+        self._backup_name = shown_target(config.backup.target, checked_target(config, has_own_log))
         if role.processes is not None and (files := offered(log, SupportsLocalFiles)) is not None:
             # Under `connect`, only a public server has other work for the event loop.
             files.may_block = not config.server.enabled
@@ -163,7 +163,7 @@ class NodeCore:
         self.defragmenter = Defragmenter(self.manager, self.source, self.directory, self._store)
         self._fence: Fence | None = None
         if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
-            self._fence = Fence(self.log, lambda: self.shipper, self.directory.path)
+            self._fence = Fence(self.log, lambda: self.shipper, self.directory.path, self._end_jobs)
         self.proposer = Proposer(cast("CommitLog", self._fence or self.log))
         self.committer: Committer | None = None
         self._runner: TaskRunner | None = None
@@ -186,10 +186,12 @@ class NodeCore:
             is_visitor=self.role.is_visitor,
         )
         parts = self.directory, self.log, self.snapshotter, self.applier
-        shipped = Shipped(*parts, lambda: settings_of(self._schema, self._history()))
+        shipped = Shipped(*parts, lambda: settings_of(self._schema, self._history()), self._fence)
         self.shipper = Shipper(self.config.backup, shipped)
         self.snapshotter.purgeable = self.shipper.purgeable
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._jobs: set[asyncio.Task[Any]] = set()
+        """Those that run the timers and the machine's tasks."""
         self._applying: asyncio.Task[None] | None = None
         self._committing: asyncio.Task[None] | None = None
         self.failure: BaseException | None = None
@@ -221,8 +223,9 @@ class NodeCore:
                 self.source,
                 self._schema,
                 self._try_start,
-                self.role.keep_history,
+                self.role,
             )
+        await in_thread(self.check_required)
         now_ms = self._clock_source.wall_ms()
         await open_directory(
             self.directory, self.source, self.log, config.node.require_data, now_ms
@@ -287,13 +290,20 @@ class NodeCore:
         await self.shipper.start(format_of(self.running().machine))
         if self._fence is not None:
             self._fence.check()  # it may have been taken over while no node ran here
-            self._spawn(self._stand_down_when_displaced())
+            self._start_tasks()
+            self._spawn(self._stand_down_when_displaced(self._fence))
         if has_upgraded:
             with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
                 await asyncio.wait_for(self.shipper.flush(), _ANSWER_S)
         if self._shutdown_event is not None:
             self._spawn(self._stop_at(self._shutdown_event))
         logger.info("node %s has started: its state is %s", config.node.name, what)
+
+    def check_required(self) -> None:
+        """Refuse an empty directory if data is required, and tell how to restore it."""
+        backup = "" if self.config.backup.auto_restore else self._backup_name  # that has found none
+        with storage_errors(self.directory.path, "open"):
+            self.directory.check_required(self.config.node.require_data, backup)
 
     async def _change_version(self) -> bool:
         """Bring the log to the version of a custom machine; a tool leaves a shared log as it is."""
@@ -309,24 +319,32 @@ class NodeCore:
             self._spawn(self._repeat_settings())
         self._spawn(self.snapshotter.run())
         if not (self.role.is_copy and self.manager.evaluates):
-            self._spawn(_timer.run_timer(self.applier, self.front.propose_many, self.clock))
+            timers = _timer.run_timer(self.applier, self.front.propose_many, self.clock)
+            self._jobs.add(self._spawn(timers))
 
     async def _try_start(self, data_dir: Path) -> None:
         config = trial_config(self.config, data_dir)
-        core = NodeCore(
-            self.source, checked_log(config.log.engine, config), config, self._clock_source
-        )
+        log = checked_log(config.log.engine, config)
+        role = Role(waiting_workers=lambda: [True])  # the copy needs no snapshot at its stop
+        core = NodeCore(self.source, log, config, self._clock_source, role)
         await core.start()
         await core.stop()
 
-    async def _stand_down_when_displaced(self) -> None:
-        """Run no more tasks, and report not ready. After an exit, a restart would take over."""
-        while not self.shipper.is_displaced:  # noqa: ASYNC110 - a thread sets it
+    async def _stand_down_when_displaced(self, fence: Fence) -> None:
+        """Run no more jobs, and report not ready. After an exit, a restart would take over."""
+        while not fence.is_refusing:  # noqa: ASYNC110 - a thread sets it
             await asyncio.sleep(_DISPLACED_POLL_S)
         with suppress(DEngineError):  # a refused append shows in the readiness
             await self.proposer.propose(b"")
-        if self._runner is not None:
-            await self._runner.finish()
+        await self._end_jobs(0)
+
+    async def _end_jobs(self, grace_s: float) -> None:
+        runner, self._runner = self._runner, None
+        if runner is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(grace_s):
+                    await runner.finish()
+        await cancel_all(self._jobs)
 
     async def _stop_at(self, event: asyncio.Event) -> None:
         await event.wait()
@@ -384,12 +402,17 @@ class NodeCore:
                 await self.proposer.propose(b"")
                 if self.applier.next_deadline() <= self.applier.times[1]:
                     await self.committer.propose_many([b""])
+        if self._fence is None:  # otherwise another instance may be running them by now
+            self._start_tasks()
+
+    def _start_tasks(self) -> None:
         if (
-            isinstance(evaluator := self.committer.evaluator, SupportsTasks)
+            self.committer is not None
+            and isinstance(evaluator := self.committer.evaluator, SupportsTasks)
             and self.config.node.run_tasks
         ):
             self._runner = evaluator.open_tasks(self.committer.enqueue)
-            self._spawn(self._runner.run())
+            self._jobs.add(self._spawn(self._runner.run()))
 
     async def members(self) -> set[str]:
         """Return the names of the nodes that follow the log; none if that is not known."""

@@ -46,7 +46,7 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._backup.ownership import NOTE_FILE
+from dengine_sm._backup.ownership import NOTE_FILE, restore_command
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.platform import boot_id as _boot_id
 from dengine_sm.contract import LogId, Survives
@@ -190,14 +190,17 @@ class DataDirectory:
             (self.path / name).unlink(missing_ok=True)
         self._record = None
 
-    def check_required(self, require_data: bool) -> None:
-        """Raise `DataLossError` if it is empty, and must not be."""
+    def check_required(self, require_data: bool, backup: str = "") -> None:
+        """Raise `DataLossError` if it is empty, and must not be; `backup` may have its data."""
         if require_data and self.is_empty():
-            raise DataLossError(
+            text = (
                 f"{self.path}: holds no data, but [node] require_data is set: is a volume not "
-                "mounted? Nothing was changed",
-                path=self.path,
+                "mounted? Nothing was changed"
             )
+            if backup:
+                text += ". If the disk is lost and its node has stopped, run: "
+                text += restore_command(backup, self.path)
+            raise DataLossError(text, path=self.path)
 
     def open_to_read(self) -> None:
         """Keep nodes out of the directory, and find out which state is in use; write nothing.

@@ -34,7 +34,7 @@ def _check_directory(core: NodeCore) -> None:
         raise ConfigError(f"node.data_dir: {found} is a file, expected a directory")
     if core.config.backup.auto_restore and core.directory.is_unfilled():
         return
-    core.directory.check_required(core.config.node.require_data)
+    core.check_required()
     # `run --machine` may put an application on a key-value backend, whose format then differs.
     source = None if core.traits.kind is MachineKind.KEY_VALUE else core.source
     check_directory(core.directory, source, core.log)

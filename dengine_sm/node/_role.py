@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 import attrs
@@ -48,6 +48,8 @@ class Role:
     """Returns what is retained, in place of the configured `[history]`."""
     keep_history: Callable[[HistorySection], None] = lambda history: None
     """Is given the retention that a restore has found."""
+    check_server: Callable[[], Awaitable[None]] | None = None
+    """Raises if the node's server could not start; is called before a backup is taken over."""
     known_log: str = ""
     """The identity of the shared log that this process has used before."""
     head_start: Callable[[], HeadStart | None] = lambda: None

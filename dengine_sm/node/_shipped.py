@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dengine_sm._backup.protocols import Gate
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._directory import DataDirectory
@@ -22,9 +23,10 @@ class Shipped:
         snapshotter: Snapshotter,
         applier: Applier,
         settings: Callable[[], dict[str, Any]] = dict,
+        gate: Gate | None = None,
     ) -> None:
         self._directory, self._snapshotter, self._applier = directory, snapshotter, applier
-        self.data_dir, self.log, self.settings = directory.path, log, settings
+        self.data_dir, self.log, self.settings, self.gate = directory.path, log, settings, gate
         self.take_snapshot, self.kept_count = snapshotter.take, snapshotter.kept_count
 
     @property

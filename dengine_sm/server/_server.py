@@ -152,14 +152,7 @@ class NodeServer:
                 output_bytes=4 * self._max_answer_bytes,
             ),
         )
-        try:
-            await server.start()
-        except (OSError, ValueError, OverflowError) as exc:
-            raise ServerError(
-                f"cannot listen on {self.address!r}: {exc}; expected HOST:PORT with an address of "
-                "this machine and a free port",
-                address=self.address,
-            ) from exc
+        await _listen(server)
         self._server = server
         self._following = asyncio.create_task(access.follow_files())
         self.address = server.address
@@ -305,6 +298,25 @@ def configured_server(node: Node) -> NodeServer:
         max_range_bytes=section.max_range_bytes,
         access=Access(section, node),
     )
+
+
+async def check_server(node: Node) -> None:
+    """Raise what the start of `configured_server` would, if it is enabled; this answers no call."""
+    if (section := node.config.server).enabled:
+        Access(section, node)  # this loads the certificates
+        await _listen(probe := rpc.Server({}, {}, address=section.listen))
+        await probe.stop(0)
+
+
+async def _listen(server: rpc.Server) -> None:
+    try:
+        await server.start()
+    except (OSError, ValueError, OverflowError) as exc:
+        raise ServerError(
+            f"cannot listen on {server.address!r}: {exc}; expected HOST:PORT with an address of "
+            "this machine and a free port",
+            address=server.address,
+        ) from exc
 
 
 def _needs_leader(method: Any) -> bool:
