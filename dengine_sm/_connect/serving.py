@@ -34,7 +34,7 @@ from dengine_sm.node._log_identity import replaced_log
 from dengine_sm.node._role import HeadStart, Role
 from dengine_sm.rpc._listener import Listener
 from dengine_sm.server import Access, NodeServer
-from dengine_sm.server._server import configured_server
+from dengine_sm.server._server import check_server, configured_server
 
 _RETURN_MS = 3000
 """The time that a displaced host of 0.2.0 has to come back as a standby."""
@@ -108,6 +108,7 @@ class NodeRunner:
             processes=self._processes,
             history=hosting.retention,
             keep_history=directory.store_history,
+            check_server=lambda: check_server(node),
             known_log=self._known_log,
             head_start=self._head_start,
             on_applied=sockets.on_applied,
