@@ -37,6 +37,7 @@ from dengine_sm._history.shared_log import unopened_log
 from dengine_sm.errors import ConfigError, StorageLockedError, UpgradeRequiredError
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._header import own_log_hint
+from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._internal import core_of
 
 _RETRY_MS, _TURN_MS = 50, 250
@@ -117,7 +118,7 @@ class ElectionLoop:
 
     async def _compete(self) -> None:
         """Make one attempt, and schedule the next one."""
-        hosting, pause_ms = self.hosting, _RETRY_MS
+        hosting, pause_ms, awaits_restore = self.hosting, _RETRY_MS, False
         try:
             # Standing by comes first: the kernel ends the connection even if the host is killed,
             # so the lock is polled only while a host starts or stops.
@@ -126,11 +127,18 @@ class ElectionLoop:
         except Exception as exc:
             if isinstance(exc, StorageLockedError) or self.failures.excuse(exc):
                 hosting.obstacle = str(exc)
+                awaits_restore = hosting.awaits_restore or self._is_being_restored()
             else:
                 pause_ms = self._fail(exc)
+        hosting.awaits_restore = awaits_restore
         hosting.has_looked.set()
         self._attempt = None
         self._schedule(pause_ms)
+
+    def _is_being_restored(self) -> bool:
+        """Tell whether the lock's holder restores a backup, and so may wait for a handover."""
+        directory = self.hosting.directory
+        return directory.config.backup.auto_restore and DataDirectory(directory.path).is_unfilled()
 
     def _fail(self, error: Exception) -> int:
         """Let calls raise the error of a start; return the pause before the next attempt."""
@@ -152,6 +160,7 @@ class ElectionLoop:
         if (connection := await hosting.peers.connect(hosting.directory.peers_socket)) is None:
             return False
         reader, writer = connection
+        hosting.awaits_restore = False
         hosting.has_looked.set()  # before the greeting: the host may be stopped, or busy
         try:
             # A `close` during the connect could not hang up on this writer yet.
