@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeAlias, cast
 
+from dengine_sm._backup.reader import despite_expiry
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signals import raise_interruption
@@ -225,6 +226,9 @@ class PastReplica(Replica):
         self._directory = directory
 
     def _load(self) -> _Loaded:
+        return despite_expiry(self._replay)
+
+    def _replay(self) -> _Loaded:
         path, at, config = self._path, self._directory.at, self._directory.config
         where = self._directory.read_backup or config
         with scratch_directory() as scratch, open_source(where, scratch) as source:
