@@ -1,22 +1,29 @@
-"""A seeded life of a backup: kills at any request, outages, a store that deletes, and takeovers."""
+"""A seeded life of a backup: kills at any request, outages, a store that deletes, and takeovers.
+
+With `auto_restore`, its instances overlap, as in a rolling deploy and a crash loop.
+"""
 
 import asyncio
 import shutil
 from collections import Counter
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from itertools import count
 from random import Random
 
 import pytest
+from backup.clock import virtual_clocks
 from backup.stepped import INTERVAL_S, Backup, Killed, MemoryTarget, PlainTarget, restore, state_of
 from support.effort import EFFORT
 
-from dengine_sm._backup import layout, merging
+from dengine_sm import NodeBuilder, NodeConfig
+from dengine_sm._backup import layout, merging, takeover
 from dengine_sm._backup.ownership import GONE
 from dengine_sm._backup.schedule import CHECK_S
 from dengine_sm.backup import TargetUnavailableError
-from dengine_sm.config import HistorySection
+from dengine_sm.config import BackupSection, HistorySection, NodeSection
+from dengine_sm.errors import CommitLogError, NotRunningError, StorageError
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.node._internal import core_of
 
 DAY_S = 86400
 STEPS = (
@@ -200,3 +207,118 @@ async def test_a_backup_without_an_error_for_one_check_can_be_restored(seed, tmp
         await life.settle()
 
     assert life.kills.total()
+
+
+DEPLOYS = ("roll", "roll", "recreate", "restart", "roll_during_restart", "crash_loop", "kill")
+
+
+class Service:
+    """Instances with `auto_restore`, each with clients that write until they are refused."""
+
+    def __init__(self, stack, random, root, monkeypatch):
+        self.stack, self.random, self.root, self.monkeypatch = stack, random, root, monkeypatch
+        self.paths = (root / f"data{number}" for number in count())
+        self.keys, self.numbers, self.clients = {}, count(), []
+        """The key that was acknowledged at each position."""
+        self.patience_s = 1000
+        monkeypatch.setattr(takeover, "handover_s", lambda _: self.patience_s)
+        monkeypatch.setattr(takeover, "_LOOKS", 100_000)
+
+    def build(self, data=None):
+        section = BackupSection(str(self.root / "backup"), auto_restore=True)
+        config = NodeConfig(NodeSection(data_dir=data or next(self.paths)), backup=section)
+        return NodeBuilder(config).build()
+
+    async def start(self, data=None):
+        node = await self.stack.enter_async_context(self.build(data))
+        self.clients += [asyncio.create_task(self.write(node)) for _ in range(2)]
+        return node
+
+    async def write(self, node):
+        with suppress(CommitLogError, NotRunningError):
+            while True:
+                await self.put(node)
+                await asyncio.sleep(self.random.uniform(0, 0.004))
+
+    async def put(self, node):
+        key = b"%d" % next(self.numbers)
+        index = (await node.propose(encode_command(Put(key, b"")))).index
+        assert self.keys.setdefault(index, key) == key, "a position is used twice"
+
+    async def work(self):
+        for _ in range(self.random.randint(1, 20)):
+            await self.put(self.node)
+            if self.random.random() < 0.05:
+                await self.node.take_snapshot()
+        expected = {*self.keys.values()}
+        assert not expected - {*dict((await self.node.scan()).entries)}
+
+    async def roll(self):
+        old, self.node = self.node, await self.start()
+        await old.stop()
+
+    async def recreate(self):
+        await self.node.stop()
+        self.node = await self.start()
+
+    async def restart(self):
+        """Do what the next worker does when the host of a directory stops."""
+        await self.node.stop()
+        self.node = await self.start(self.node.config.node.data_dir)
+
+    async def roll_during_restart(self):
+        old, new = self.node, asyncio.create_task(self.start())
+        with suppress(CommitLogError):
+            while not new.done():
+                await old.stop()
+                old = await self.start(old.config.node.data_dir)
+                await asyncio.sleep(self.random.uniform(0, 0.02))
+        self.node = await new
+        await old.stop()
+
+    async def crash_loop(self):
+        """New instances die before their fence, after it, or after they have opened a branch."""
+
+        def open_and_die(*arguments):
+            if left.pop():
+                original(*arguments)
+            if not left:
+                raise StorageError("it has died")
+
+        original = takeover.Takeover._open_branch
+        for _ in range(3):
+            left = self.random.choice([[False], [True], [True, True]])
+            with self.monkeypatch.context() as patch:
+                patch.setattr(takeover.Takeover, "_open_branch", open_and_die)
+                with pytest.raises(StorageError, match="it has died"):
+                    await self.build().start()
+        await self.roll()
+
+    async def kill(self):
+        """Lose the commands after the last upload, and none that were reported as shipped."""
+        shipped = self.node.status().backup.shipped_index
+        core_of(self.node).shipper._rounds.abandoned.set()
+        await self.node.stop()
+        await asyncio.gather(*self.clients)
+        self.keys = {index: key for index, key in self.keys.items() if index <= shipped}
+        self.patience_s = 0
+        self.node = await self.start()
+        self.patience_s = 1000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2 * EFFORT))
+async def test_of_overlapping_instances_only_a_killed_one_loses_writes(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(merging, "LEAST_SHIPMENTS", 4)
+    (tmp_path / "backup").mkdir()
+    with virtual_clocks():
+        async with AsyncExitStack() as stack:
+            service = Service(stack, Random(seed), tmp_path, monkeypatch)
+            service.node = await service.start()
+            for name in Random(seed).sample(DEPLOYS, len(DEPLOYS)):
+                await service.work()
+                print(name, service.node.last_applied.index)
+                await getattr(service, name)()
+            await service.work()
+
+    await asyncio.gather(*service.clients)

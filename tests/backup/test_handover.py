@@ -1,0 +1,298 @@
+"""With `auto_restore`, a running instance hands its backup to a new one."""
+
+import asyncio
+import os
+import shutil
+import socket
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from subprocess import PIPE
+
+import attrs
+import pytest
+from backup.clock import virtual_clocks
+from backup.test_auto_restore import (
+    Shop,
+    before_branch,
+    branches,
+    config_of,
+    count_up,
+    file_for,
+    life,
+    node_on,
+    plain_node_on,
+)
+from support import counter
+from support.cli import cli
+from support.polling import until, until_async
+
+from dengine_sm import Machine, after_commit, command, connect, task
+from dengine_sm._backup import layout, takeover
+from dengine_sm._backup.directory import DirectoryTarget
+from dengine_sm.config import BackupSection, ServerSection
+from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, ServerError
+from dengine_sm.kv import Put, encode_command
+from dengine_sm.node._internal import core_of
+
+pytestmark = pytest.mark.slow
+runs, released = [], threading.Event()
+
+
+@task
+def send(text: str) -> None:
+    runs.append(text)
+    released.wait()
+
+
+class Mail(Machine):
+    @command
+    def post(self, text: str) -> None:
+        after_commit(send, text)
+
+
+class Unloadable(counter.InMemory):
+    async def apply_snapshot_from_file(self, metadata, snapshot_dir):
+        raise ValueError("a bug of the new release")
+
+
+class Unreplayable(counter.InMemory):
+    async def apply_chunk(self, chunk):
+        raise ValueError("a bug of the new release")
+
+
+@pytest.fixture(autouse=True)
+def clocks(tmp_path, monkeypatch):
+    """A successor waits for longer than a test may take, so that a slow host loses nothing."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(takeover, "handover_s", lambda _: 1000)
+    monkeypatch.setattr(takeover, "_LOOKS", 100_000)
+    Path("backup").mkdir()
+    with virtual_clocks() as clocks:
+        yield clocks
+
+
+def closings():
+    return DirectoryTarget(Path("backup")).list("closed/")
+
+
+async def fenced():
+    await until_async(lambda: branches()[1:])
+
+
+async def kill(node):
+    core_of(node).shipper._rounds.abandoned.set()
+    await node.stop()
+
+
+@pytest.mark.parametrize(
+    ("machine", "write"),
+    [
+        (counter.InMemory, count_up),
+        (Shop, lambda node: node.execute(Shop.place, "chair")),
+        ("memory", lambda node: node.propose(encode_command(Put(b"key", b"value")))),
+    ],
+    ids=["custom", "Machine", "key-value"],
+)
+async def test_the_new_instance_has_every_acknowledged_command(machine, write):
+    async def keep_writing():
+        with suppress(CommitLogError):
+            while True:
+                await write(old)
+                await asyncio.sleep(0.001)
+
+    async with node_on("old", machine) as old:
+        writers = asyncio.gather(*(keep_writing() for _ in range(3)))
+        async with node_on("new", machine) as new:
+            await writers
+
+            fork = layout.read_branch(DirectoryTarget(Path("backup")), 3).fork
+            assert old.last_applied.index == fork <= new.last_applied.index
+
+
+async def test_a_command_in_flight_is_shipped_before_the_closing_object(monkeypatch):
+    async with node_on("old") as old:
+        core, append = core_of(old), core_of(old).log.append
+
+        async def append_late(batch):
+            await until_async(lambda: core._fence.is_closed)
+            await append(batch)
+
+        monkeypatch.setattr(core.log, "append", append_late)
+        in_flight = asyncio.create_task(count_up(old))
+
+        assert (await life(node_on("new")), await in_flight) == (2, 1)
+
+
+async def test_a_restart_on_the_same_directory_withdraws_the_closing_object():
+    await life(node_on("old"))
+    assert closings()
+
+    async with node_on("old"):
+        assert not closings()
+
+
+async def test_the_next_worker_of_a_killed_host_hands_over_what_that_has_not_shipped(clocks):
+    clocks.pause_s = None
+    await (old := node_on("old")).start()
+    await count_up(old)
+    await kill(old)
+    new = asyncio.create_task(life(node_on("new")))
+    await fenced()
+
+    with pytest.raises(CommitLogError, match="has lost its backup"):
+        await node_on("old").start()
+
+    assert await new == 2
+
+
+async def test_a_check_that_finds_the_fence_hands_over(clocks, monkeypatch):
+    def list_after_fence(target, prefix):
+        if not prefix and threading.current_thread().name == "dengine-sm-backup":
+            is_checking.set()
+            until(lambda: listing(target, "branches/")[1:])
+        return listing(target, prefix)
+
+    clocks.pause_s, listing, is_checking = None, DirectoryTarget.list, threading.Event()
+    async with node_on("old") as old:
+        await until_async(lambda: core_of(old).shipper._schedule.is_checked)
+        monkeypatch.setattr(DirectoryTarget, "list", list_after_fence)
+        clocks[-1].advance(100)
+        core_of(old).shipper._schedule.wake.set()
+        await until_async(is_checking.is_set)
+        await count_up(old)
+
+        assert await life(node_on("new")) == 2
+
+
+async def test_the_wait_for_a_killed_instance_follows_its_latest_interval(monkeypatch, caplog):
+    asked = []
+    monkeypatch.setattr(takeover, "handover_s", lambda seconds: asked.append(seconds) or 0)
+    await life(node_on("old"))
+    section = BackupSection("backup", auto_restore=True, interval_s=7)
+    await (old := node_on("old", backup=section)).start()
+    await kill(old)
+
+    assert (await life(node_on("new")), asked) == (2, [7])
+    assert "its writer has not handed over" in caplog.text
+
+
+async def test_a_writer_that_does_not_hand_over_is_not_waited_for():
+    async with plain_node_on("old") as old:
+        await count_up(old)
+        await core_of(old).shipper.flush()
+
+        assert await life(node_on("new")) == 2
+
+
+async def test_what_expires_during_a_takeover_is_no_damage(monkeypatch):
+    async with node_on("old") as old:
+
+        async def write_history():
+            for _ in range(4):
+                await count_up(old)
+                await old.take_snapshot()
+                await core_of(old).shipper.flush()
+
+        before_branch(monkeypatch, 2, write_history)
+
+        assert await life(node_on("new")) == 5
+
+
+async def test_a_running_task_ends_in_the_old_instance_and_is_not_repeated(monkeypatch):
+    monkeypatch.setattr("dengine_sm._backup.rounds.handover_s", lambda _: 1000)
+    runs.clear(), released.clear()
+    async with node_on("old", Mail) as old:
+        await old.execute(Mail.post, "first")
+        await until_async(lambda: runs)
+        starting = asyncio.create_task((new := node_on("new", Mail)).start())
+        await until_async(lambda: core_of(old)._runner is None)
+        released.set()
+        await starting
+        async with new:
+            await new.execute(Mail.post, "second")
+            await until_async(lambda: "second" in runs)
+
+        assert runs == ["first", "second"]
+        assert [one.done() for one in core_of(old)._jobs] == [True, True]
+
+
+@pytest.mark.parametrize("machine", [Unloadable, Unreplayable])
+async def test_code_that_cannot_load_the_state_leaves_the_old_instance_alone(machine):
+    async with node_on("old") as old:
+        for _ in range(4):
+            await old.take_snapshot()
+            await count_up(old)
+            await core_of(old).shipper.flush()
+
+        with pytest.raises((DEngineError, ValueError), match="a bug of the new release"):
+            await node_on("new", machine).start()
+
+        assert (branches(), await count_up(old)) == ([1], 5)
+
+
+@pytest.mark.parametrize("way", ["connect", "run"])
+async def test_a_port_in_use_leaves_the_old_instance_alone(way):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        async with node_on("old", Shop if way == "connect" else "memory"):
+            if way == "connect":
+                config = attrs.evolve(config_of("new"), server=ServerSection(listen=address))
+                with pytest.raises(ServerError, match="cannot listen"):
+                    await asyncio.to_thread(connect(Shop, config).__enter__)
+            else:
+                (file := file_for("new")).write_text(file.read_text().replace("false", "true"))
+                words = "-m", "dengine_sm.cli", "run", "--config", file, "--listen", address
+                run = await asyncio.create_subprocess_exec(sys.executable, *words, stderr=PIPE)
+                assert b"cannot listen" in (await run.communicate())[1]
+
+            assert branches() == [1]
+
+
+def test_a_worker_waits_for_the_handover_beyond_its_timeout(clocks):
+    def place():
+        with connect(Shop, file, timeout_s=0.5) as shop:
+            return shop.status()["last_applied"]["index"]
+
+    clocks.pause_s, file = None, file_for("new")
+    with ThreadPoolExecutor() as pool:
+        with connect(Shop, file_for("old")) as old:
+            old.execute(Shop.place, "chair")
+            first = pool.submit(place)
+            until(lambda: branches()[1:])
+            second = pool.submit(place)
+
+            with pytest.raises(TimeoutError):
+                second.result(1)
+
+        assert first.result() and second.result()
+
+
+async def test_expiry_deletes_the_closing_objects_of_earlier_branches():
+    await life(node_on("a"))
+    async with node_on("b") as node:
+        for _ in range(3):
+            await count_up(node)
+            await node.take_snapshot()
+            await core_of(node).shipper.flush()
+
+        assert not closings()
+
+
+def test_the_error_of_an_empty_directory_that_requires_data_restores_it():
+    with connect(Shop, "data/", backup="backup") as shop:
+        shop.execute(Shop.place, "chair")
+    shutil.rmtree("data")
+
+    with (
+        pytest.raises(DataLossError) as raised,
+        connect(Shop, "data/", backup="backup", create=False),
+    ):
+        pass
+
+    assert not os.path.exists("data/log")
+    cli(*str(raised.value).partition("run: dengine-sm ")[2].split())
+    with connect(Shop, "data/", backup="backup", create=False) as shop:
+        assert shop.execute(Shop.place, "table") == 2
