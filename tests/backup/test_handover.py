@@ -53,14 +53,13 @@ class Mail(Machine):
         after_commit(send, text)
 
 
-class Unloadable(counter.InMemory):
-    async def apply_snapshot_from_file(self, metadata, snapshot_dir):
-        raise ValueError("a bug of the new release")
+class Fragile(counter.InMemory):
+    """Passes the loader's check, and fails on the state after a certain command."""
 
-
-class Unreplayable(counter.InMemory):
-    async def apply_chunk(self, chunk):
-        raise ValueError("a bug of the new release")
+    def store(self, state):
+        if state[3] == b"poison".hex():
+            raise ValueError("a bug of the new release")
+        super().store(state)
 
 
 @pytest.fixture(autouse=True)
@@ -110,6 +109,13 @@ async def test_the_new_instance_has_every_acknowledged_command(machine, write):
 
             fork = layout.read_branch(DirectoryTarget(Path("backup")), 3).fork
             assert old.last_applied.index == fork <= new.last_applied.index
+
+
+async def test_a_machine_given_as_an_instance_is_refilled_after_the_trial():
+    async with node_on("old") as old:
+        await count_up(old)
+
+        assert await life(node_on("new", counter.InMemory(Path("state")))) == 2
 
 
 async def test_a_command_in_flight_is_shipped_before_the_closing_object(monkeypatch):
@@ -219,18 +225,18 @@ async def test_a_running_task_ends_in_the_old_instance_and_is_not_repeated(monke
         assert [one.done() for one in core_of(old)._jobs] == [True, True]
 
 
-@pytest.mark.parametrize("machine", [Unloadable, Unreplayable])
-async def test_code_that_cannot_load_the_state_leaves_the_old_instance_alone(machine):
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_code_that_cannot_load_the_state_leaves_the_old_instance_alone(has_snapshot):
     async with node_on("old") as old:
-        for _ in range(4):
+        await old.propose(b"poison")
+        if has_snapshot:
             await old.take_snapshot()
-            await count_up(old)
-            await core_of(old).shipper.flush()
+        await core_of(old).shipper.flush()
 
         with pytest.raises((DEngineError, ValueError), match="a bug of the new release"):
-            await node_on("new", machine).start()
+            await node_on("new", Fragile).start()
 
-        assert (branches(), await count_up(old)) == ([1], 5)
+        assert (branches(), await count_up(old)) == ([1], 2)
 
 
 @pytest.mark.parametrize("way", ["connect", "run"])
