@@ -22,6 +22,8 @@ T = TypeVar("T")
 
 _GRACE_S = 0.5
 """A coroutine has so long after the timeout to say why; a command may also block its thread."""
+_CLEANUP_S = 2.0
+"""The coroutines of a user have so long to end after they were cancelled."""
 
 
 def _selector_of_this_process() -> selectors.BaseSelector:
@@ -38,7 +40,7 @@ def _selector_of_this_process() -> selectors.BaseSelector:
     return Selector()
 
 
-class _EventLoop(asyncio.SelectorEventLoop):
+class _BaseLoop(asyncio.SelectorEventLoop):
     """Does without Python's thread pool, which refuses work once the main thread has ended."""
 
     def __init__(self) -> None:
@@ -49,6 +51,48 @@ class _EventLoop(asyncio.SelectorEventLoop):
         if executor is None:
             return self.pool.run(partial(func, *args))
         return super().run_in_executor(executor, func, *args)
+
+
+class _UserLoop(_BaseLoop):
+    """Runs a user's coroutines in a thread of its own, where they may block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._ended = asyncio.Event()
+        self._runner = threading.Thread(target=self._serve, name="dengine-sm-loop", daemon=True)
+        self._runner.start()
+
+    def _serve(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self):
+            while not self._ended.is_set():
+                with suppress(SystemExit, KeyboardInterrupt):  # asyncio lets these end a loop
+                    self.run_until_complete(self._ended.wait())
+        self.pool.close(wait=False)
+
+    def end(self) -> None:
+        """Cancel the coroutines, and wait briefly; one that blocks is left to itself."""
+        self.call_soon_threadsafe(self._ended.set)
+        self._runner.join(_CLEANUP_S)
+
+
+class _EventLoop(_BaseLoop):
+    """Runs the library's own coroutines."""
+
+    user_loop: _UserLoop | None = None
+
+    def close(self) -> None:
+        super().close()
+        user_loop, self.user_loop = self.user_loop, None
+        if user_loop is not None:
+            user_loop.end()
+
+
+def loop_for_user() -> asyncio.AbstractEventLoop:
+    """Return the running loop if it is the user's; otherwise another, which ends with it."""
+    if not isinstance(loop := asyncio.get_running_loop(), _EventLoop):
+        return loop
+    loop.user_loop = loop.user_loop or _UserLoop()
+    return loop.user_loop
 
 
 def run_in_new_loop(work: Coroutine[Any, Any, T]) -> T:

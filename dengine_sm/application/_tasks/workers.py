@@ -10,7 +10,7 @@ import queue
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm._base.greenlets import stay_in
+from dengine_sm._base.loop_thread import loop_for_user
 from dengine_sm._base.tracing import Carrier
 from dengine_sm.application._model import spans
 from dengine_sm.application._model.task_retry_delay import backoff_ms
@@ -55,9 +56,15 @@ class _Running:
     began_s: float
     timeout_s: float
     awaited: Future[Any] | None = None
+    is_queued: bool = False
+    """Whether its coroutine has yet to begin; another may be blocking the event loop."""
     is_missing: bool = False
     is_last: bool = False
     pause_ms: int = 0
+
+
+class LoopBlockedError(Exception):
+    """An async task has not begun within its timeout, which is no failure of its own."""
 
 
 class Attempts:
@@ -82,6 +89,8 @@ class Attempts:
         self._failures = FailureLog()
         self.metrics = call_metrics.CallMetrics()
         self._on_outcome, self._loop = on_outcome, asyncio.get_running_loop()
+        self._task_loop = self._loop
+        """Runs async tasks. Under `connect` it is another, so that they cannot block the node."""
         self._waiting: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._running: dict[Any, _Running] = {}
         self._lock = threading.Lock()
@@ -144,6 +153,7 @@ class Attempts:
     def _add_thread(self) -> None:
         if self._threads < min(AT_ONCE, self._unfinished()):
             with suppress(RuntimeError):  # Python 3.12 starts none at exit
+                self._task_loop = loop_for_user()
                 threading.Thread(target=self._serve, name="dengine-sm-task", daemon=True).start()
                 self._threads += 1
 
@@ -156,8 +166,11 @@ class Attempts:
         """Fail the attempts that are over their timeouts; their threads are left to themselves."""
         now_s = time.monotonic()
         for key, one in self._running.copy().items():
-            if now_s - one.began_s > one.timeout_s:
-                error = TimeoutError(f"it ran for more than {one.timeout_s:g} s")
+            is_next = one.is_queued and self._task_loop is self._loop  # this loop is not blocked
+            if now_s - one.began_s > one.timeout_s and not is_next:
+                error: Exception = TimeoutError(f"it ran for more than {one.timeout_s:g} s")
+                if one.is_queued:
+                    error = LoopBlockedError("another task blocks the event loop")
                 if self._end(key, one, error):
                     self._threads -= 1
                     self._add_thread()
@@ -191,7 +204,7 @@ class Attempts:
             try:
                 one = running.pending
                 with spans.of_task(one.name, one.id, one.failures + 1, trace):
-                    self._call(running, stored)
+                    self._call(key, running, stored)
             except BaseException as exc:
                 error = exc
             if not self._end(key, running, error):
@@ -205,7 +218,7 @@ class Attempts:
             self._note.flush()
         return self._waiting.get()
 
-    def _call(self, running: _Running, stored: list[Any]) -> None:
+    def _call(self, key: Any, running: _Running, stored: list[Any]) -> None:
         try:
             call = arguments_in(lambda _: stored_call(stored, self.signatures, self._machine), [])
         except MissingTaskError:
@@ -218,14 +231,40 @@ class Attempts:
         running.pause_ms = backoff_ms(running.pending.failures, *task._delays)
         CURRENT.set(running.pending)
         if inspect.isawaitable(result := task(**arguments)):
-            running.awaited = asyncio.run_coroutine_threadsafe(_caught(result), self._loop)
-            if error := running.awaited.result():
-                raise error
+            self._await(key, running, result)
+
+    def _await(self, key: Any, running: _Running, work: Awaitable[Any]) -> None:
+        """Run a coroutine on the loop of the tasks, and wait for its end."""
+        # A future would tell the end only in the loop's next turn, after other tasks have blocked.
+        ended = queue.SimpleQueue[BaseException | None]()
+
+        async def run() -> None:
+            with self._lock:
+                if self._running.get(key) is not running or self._is_closed:
+                    return  # the next attempt would run it a second time
+                running.began_s, running.is_queued = time.monotonic(), False
+            try:
+                await work
+            except (Exception, SystemExit) as exc:  # `sys.exit` would end the event loop
+                ended.put(exc)
+            else:
+                ended.put(None)
+
+        running.is_queued = True
+        running.awaited = asyncio.run_coroutine_threadsafe(run(), self._task_loop)
+        running.awaited.add_done_callback(
+            lambda done: ended.put(CancelledError() if done.cancelled() else done.exception())
+        )
+        error = ended.get()
+        if running.is_queued and inspect.iscoroutine(work):
+            work.close()
+        if error is not None:
+            raise error
 
     def _end(self, key: Any, running: _Running, error: BaseException | None) -> bool:
         """Note an outcome; return False if the attempt has ended before."""
         text = None if error is None else _text(error)
-        is_deferred = isinstance(error, DeployPending | NewerDataError)
+        is_deferred = isinstance(error, DeployPending | NewerDataError | LoopBlockedError)
         is_final = not is_deferred and (running.is_last or isinstance(error, PermanentError))
         with self._lock:
             if self._running.get(key) is not running or self._is_closed:
@@ -245,7 +284,8 @@ class Attempts:
             outcome = call_metrics.OK if error is None else call_metrics.FAILED
             self.metrics.add("task", one.name, outcome, time.monotonic() - running.began_s)
         if is_deferred:
-            logger.info("the task %s %s waits for a deploy: %s", one.name, one.id, error)
+            reason = "its turn" if isinstance(error, LoopBlockedError) else "a deploy"
+            logger.info("the task %s %s waits for %s: %s", one.name, one.id, reason, error)
         elif error is not None and not running.is_missing:
             message = f"the task %s %s has failed{' for good' * is_final}, attempt %d: %r"
             self._failures.add(error, message, one.name, one.id, one.failures + 1, text)
@@ -268,15 +308,6 @@ def report_parked(stored: list[Any]) -> None:
         "'dengine-sm tasks retry' or 'cancel'",
         *(stored[2], stored[0]),
     )
-
-
-async def _caught(work: Awaitable[Any]) -> BaseException | None:
-    """Await a task; `sys.exit` in it would end the node's event loop."""
-    try:
-        await work
-    except SystemExit as exc:
-        return exc
-    return None
 
 
 def _text(error: BaseException) -> str:
