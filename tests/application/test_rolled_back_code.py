@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
-from support.applications import builder, node_of, program
+from support.applications import application_of, builder, node_of, program
 from support.polling import until_async
 from support.site import prepared, run, site, source
 from support.variants import spread
 
 from dengine_sm import CommandFailed, ManualClock
+from dengine_sm.application._model import tasks
 from dengine_sm.application._model.operations import result_of
 
 TAKE = """
@@ -214,6 +217,74 @@ async def test_a_task_carries_the_newer_fields(tmp_path, kind, runs_in):
     credits = [None, None] if runs_in == "old" else [100, 0]
     assert [getattr(one, "credit", None) for one in greeted] == credits
     assert [one.name for one in greeted] == ["u1", "eve"]
+
+
+MAIL = """
+from dengine_sm.application import pending_tasks
+
+is_down = False
+
+@task(retry_delay=timedelta(hours=1))
+def mail(users: list[User]) -> None:
+    if is_down:
+        raise OSError
+    for one in users:
+        greeted.append((one.name, getattr(one, "credit", None), getattr(one, "rank", None)))
+"""
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+async def test_a_task_with_newer_fields_waits_beside_those_of_old_code(
+    tmp_path, monkeypatch, is_marked
+):
+    async def sent_by(fields, code, waiting, *, is_down=False):
+        machine = site(*UNUSED, Site=TAKE, User=fields, more=MORE + MAIL)
+        names = machine.take.function.__globals__
+        names["is_down"], names["mail"].function.__module__ = is_down, "mails"
+        monkeypatch.setitem(tasks.Task._known, "mail", {"mails": names["mail"]})
+        async with builder(machine, tmp_path).clock(clock).build() as node:
+            clock.advance(7200)
+            await node.execute(machine.do, code)
+            await node._core._runner.wait_idle()
+            assert len(application_of(node).state.waiting_tasks) == waiting
+        return sorted(names["greeted"])
+
+    clock, first, second = ManualClock(), CREDIT, f"{CREDIT}\n    rank: int = 0"
+    mail = "after_commit(mail, [self.users[%d]]);"
+    fill = "for n in range(4): self.users[n] = User(f'u{n}', credit=n * 100, rank=n)\n"
+    await sent_by("", "pass", 0)
+    await sent_by(first, "pass", 0)
+    await sent_by(second, fill + mail % 3, 0, is_down=True)
+    await sent_by(first, mail % 2, 1, is_down=True)
+
+    with monkeypatch.context() as patch:
+        if not is_marked:  # as in 0.5.0
+            patch.setattr(tasks, "_mark_of", lambda _: os.urandom(4).hex())
+        oldest = await sent_by("", mail % 0 + mail % 1, 2 if is_marked else 4)
+    between = await sent_by(first, "pass", 1 if is_marked else 3)
+    newest = await sent_by(second, "pass", 0)
+
+    assert between == [("u2", 200, None)]
+    if is_marked:
+        assert (oldest, newest) == ([("u0", None, None), ("u1", None, None)], [("u3", 300, 3)])
+    else:
+        assert (oldest, newest) == ([], [("u0", 0, 0), ("u1", 100, 1), ("u3", 300, 3)])
+
+
+async def test_a_timer_with_newer_fields_waits_beside_one_of_old_code(tmp_path):
+    (old, new), clock = await releases(tmp_path), ManualClock()
+    code = "later(self, 'self.users[%d] = user', self.users[%d])"
+
+    for machine, keys, due in (new, (8, 1), []), (old, (9, 2), [9]):
+        async with builder(machine, tmp_path).clock(clock).build() as node:
+            await node.execute(machine.do, code % keys)
+            clock.advance(120 * len(due))
+            await node.execute(machine.do, f"assert [*self.users] == {[1, 2, *due]}")
+    async with builder(new, tmp_path).clock(clock).build() as node:
+        clock.advance(120)
+        await node.execute(new.do, "pass")
+
+    assert await run(new, tmp_path, show=CREDITS) == "{1: 100, 2: 200, 8: 100, 9: 200}"
 
 
 async def test_a_timer_that_would_store_a_copy_of_its_argument_waits(tmp_path, caplog):

@@ -6,7 +6,9 @@ The times `FAILED` and `PARKED` never come, so that earlier releases leave such 
 Quarantined tasks share one back-off, so that many of them crash the process no more often than one.
 Its row is `[time of the next retry, retries since one has ended or a task was quarantined]`.
 Each form of a function that was scheduled has a signature: `[module, name, the other modules with a
-task of this name, shapes by parameter]`.
+task of this name, shapes by parameter]`. If the arguments carry fields that the scheduling code did
+not have, the task's id ends with the first digits of the digest of these shapes. The row has no
+room for that, because earlier releases rewrite it with six items.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ from dengine_sm.application._doubts import RUNNING
 from dengine_sm.application._model.operations import named
 from dengine_sm.application._model.task_retry_delay import backoff_ms, checked_delays, quarantine_ms
 from dengine_sm.application._model.timers import code_of
-from dengine_sm.application._types.passed_on import passed_on
+from dengine_sm.application._types.passed_on import carries_fields, passed_on
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
 from dengine_sm.storage._overlay import Overlay
@@ -133,7 +135,7 @@ class Task(Generic[P, R]):
 
     def _signed(self, in_order: list[Any]) -> tuple[bytes, dict[str, Any]]:
         shapes = dict(zip(self._types, in_order, strict=True))
-        return sha256(encode(shapes)).digest()[:8], shapes
+        return _digest_of(shapes), shapes
 
     @cached_property
     def _code(self) -> int:
@@ -147,18 +149,28 @@ class Task(Generic[P, R]):
         if (key := f"{module} {self.name} {others} {digest.hex()}") not in stored:
             stored[key] = [module, self.name, others, shapes]
 
-    def _decode(self, name: str, data: Any, earlier: Sequence[dict[str, Any]]) -> Any:
+    def _decode(self, name: str, data: Any, id: str, earlier: Sequence[dict[str, Any]]) -> Any:
         """Decode an argument; an earlier shape tells which member it is of what is now a union."""
         type_ = self._types[name]
         try:
             return call_codec(type_).decode(data)
         except TypeError:
-            for shape in [shapes[name] for shapes in reversed(earlier) if name in shapes]:
+            for shape in reversed(self._possible_shapes(name, id, earlier)):
                 merged = type_.merged(shape, name, merge := Merge())
                 with suppress(TypeError):
                     if not merge.problems:
                         return type_.codec(merged).decode(data)
             raise
+
+    def _possible_shapes(self, name: str, id: str, earlier: Sequence[dict[str, Any]]) -> list[Any]:
+        """Return the shapes that an argument may have been stored with, the oldest first."""
+        if own := [one[name] for one in earlier if id.endswith(_mark_of(one)) and name in one]:
+            return own
+        shapes, merge = [one[name] for one in earlier if name in one], Merge(is_pending=True)
+        for shape in shapes:
+            self._types[name].merged(shape, name, merge)
+        # 0.5.0 marks no id. Its task may be one of newer code, which needs the fields that it has.
+        return [one for one in shapes if not (merge.unknown and carries_fields(one))]
 
     def _bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return all arguments by name and in order, defaults included."""
@@ -178,6 +190,15 @@ class Task(Generic[P, R]):
             data = [call_codec(types[name]).encode(one) for name, one in given.items()]
         data, shapes = passed_on([*types.values()], [*given.values()], data)
         return dict(zip(types, data, strict=True)), shapes
+
+
+def _digest_of(shapes: dict[str, Any]) -> bytes:
+    return sha256(encode(shapes)).digest()[:8]
+
+
+def _mark_of(shapes: dict[str, Any]) -> str:
+    """Return how the id of a task ends whose arguments carry newer fields."""
+    return _digest_of(shapes)[:4].hex()
 
 
 class MissingTaskError(TypeError):
@@ -217,7 +238,7 @@ def stored_call(
     Raises:
         MissingTaskError: other code may be able to run it.
     """
-    module, name, arguments = stored[1:4]
+    id, module, name, arguments = stored[:4]
     own = [one[2:] for one in signatures if one[:2] == [module, name]]
     if machine is not None and module not in Task._known.get(name, ()):
         _import_if_present(module)
@@ -235,7 +256,7 @@ def stored_call(
     try:
         if arguments.keys() != types.keys():
             found._signature.bind(**arguments)
-        return found, {one: found._decode(one, data, earlier) for one, data in arguments.items()}
+        return found, {k: found._decode(k, data, id, earlier) for k, data in arguments.items()}
     except TypeError as exc:
         raise MissingTaskError(f"{name}: {exc}") from None
 
@@ -287,6 +308,10 @@ def task(
     an edit of the options, a waiting task keeps the time of its next attempt, and the new values
     apply from that attempt on. An attempt that raises `DeployPending` is repeated, and does not
     count as failed.
+
+    Under `connect`, async tasks share an event loop of their own, so one that blocks delays only
+    other async tasks. Their timeouts count from when they begin. Under `Node` and `dengine-sm run`,
+    they run on the node's event loop, and must not block.
 
     In a cluster, one node runs all tasks. Another takes over about 5 s after it dies, or to run a
     task that only newer code has. After an outage of the log, the node has 10 s to reconnect first.
@@ -348,6 +373,8 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
     number = layout.read(rows, TASK_COUNT, 0) + 1
     id = _uuid_of(sha256(repr((scope.seed, number)).encode()).hexdigest())
     arguments, shapes = call._encode(args, kwargs)
+    if shapes:
+        id = id[:-8] + _mark_of(call._signed(shapes)[1])
     stored = [id, call.function.__module__, call.name, arguments, 0, ""]
     call._store_signature(StateDict(rows, TASK_SIGNATURES), shapes)
     rows.update({TASK_COUNT: encode(number)})

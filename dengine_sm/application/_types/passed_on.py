@@ -45,6 +45,12 @@ def passed_on(
     return data, [_shape_with(one, carried) for one in types] if carried else None
 
 
+def carries_fields(stored: StoredShape) -> bool:
+    """Tell whether a shape from a signature has fields that the scheduling code did not have."""
+    shapes = parse_shape(stored).reachable()
+    return any(isinstance(one, RecordShape) and one.carried for one in shapes)
+
+
 def origins_for_task(call: Sequence[Any]) -> Origins | None:
     """Return the value of `TASK_ORIGINS`, given a task's result of `arguments_in`."""
     if not isinstance(call, OlderArguments):
