@@ -20,11 +20,12 @@ from dengine_sm._base.format_names import MachineKind, as_custom, data_name_in, 
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.archive import open_backup, unpack_backup
+from dengine_sm._history.tail import tail_of
 from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
-from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
+from dengine_sm.log._embedded import first_id, segment_paths, time_at
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
@@ -295,7 +296,7 @@ class InDirectory:
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Read the log up to its synced end."""
-        return Tail(self._log, start).read()
+        return tail_of(self._log.parent, start).read()
 
 
 class InBackup:
