@@ -117,8 +117,7 @@ class Doubt(Enum):
     - A `TypeError` or `AttributeError` from Python or a library, in `__post_init__` or in a
       pydantic validator whose mode is not `after`. In such a validator, a `LookupError` counts too.
     - Any `TypeError`, `AttributeError` or `LookupError` of a frozen record whose values are all
-      immutable, because that record cannot have changed. A pydantic model does not count, because
-      `model_copy` skips its validators.
+      immutable, because that record cannot have changed.
     - In a `Node`, an in-memory instance or a local query, any error but `ValueError`,
       `AssertionError`, `Rejected` or that of an attrs validator.
 
@@ -179,6 +178,7 @@ class Doubt(Enum):
     """Old code overwrites or removes a record, and stores what may be a copy of it.
 
     The copy does not get the fields that newer code has added to the original. Store the original.
+    This also holds when a record was read with `at=` or from a backup, and a copy is put back.
     """
 
     MAY_BE_RESENT = (

@@ -38,7 +38,9 @@ from dengine_sm.application._containers.containers import copied
 from dengine_sm.application._doubts import CALLED
 from dengine_sm.application._model import decimals, spans, validators
 from dengine_sm.application._types import records
+from dengine_sm.application._types.coercion import coerced
 from dengine_sm.application._types.passed_on import sent_by_task
+from dengine_sm.application._types.past_records import PastRecords
 from dengine_sm.application._types.record_origins import TASK_ORIGINS
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Structure, Type, call_codec, type_of
@@ -110,6 +112,17 @@ class Operation(Generic[M_contra, P, R_co]):
     def invoke(self, scope: Any, args: Sequence[Any], codec_of: CodecOf | None = None) -> Any:
         """Run the method, and return its result: as an answer, or without `codec_of` as a copy."""
         finish = self.copy_of if codec_of is None else partial(self.answer, codec_of=codec_of)
+        return scope.run(self.function, args, {}, self.is_read_only, finish)
+
+    def invoke_in_past(self, scope: Any, args: Sequence[Any]) -> Any:
+        """Do what `invoke` does, and remember the newer fields of the records in the result."""
+
+        def finish(result: Any) -> Any:
+            result = coerced(self.result_type, copied(result))
+            with suppress(TypeError):
+                return PastRecords.copy_of(self.result_type, result)
+            return self.copy_of(result)
+
         return scope.run(self.function, args, {}, self.is_read_only, finish)
 
     def attempt(
@@ -210,9 +223,23 @@ class Operation(Generic[M_contra, P, R_co]):
             values = sent_by_task(self.types, bound)
         return [self.version, self.name, values, self.data_name]
 
+    def with_past_records(self, bound: Sequence[Any]) -> tuple[list[Any], bytes] | None:
+        """Return a command's arguments and their suffix, if it gets records of the past."""
+        if self._has_records and PastRecords.exist() and not self.is_read_only:
+            return PastRecords().sent(self.types, bound)
+        return None
+
+    def parts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], bytes]:
+        """Return `fields`, and what follows them: above all, the `decimal` and trace contexts."""
+        fields, suffix = self.fields(args, kwargs), decimals.suffix() + spans.suffix()
+        if self._has_records and (sent := self.with_past_records(self.bind(args, kwargs))):
+            fields[2], suffix = sent[0], suffix + sent[1]
+        return fields, suffix
+
     def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int | str) -> bytes:
-        """Return `fields` encoded, with the present `decimal` and trace contexts."""
-        return encode([*self.fields(args, kwargs), *session]) + decimals.suffix() + spans.suffix()
+        """Return `parts` encoded."""
+        fields, suffix = self.parts(args, kwargs)
+        return encode([*fields, *session]) + suffix
 
     def plainest(self, values: Sequence[Any]) -> list[Any]:
         """Return encoded arguments without the defaults that an edit may have added."""

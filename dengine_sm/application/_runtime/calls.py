@@ -27,6 +27,7 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Operation, Query, of_part
 from dengine_sm.application._model.tasks import TASK_REPORT
 from dengine_sm.application._runtime import effects
+from dengine_sm.application._types.past_records import PutBack
 from dengine_sm.application._types.record_origins import arguments_in
 from dengine_sm.application._types.scalars import SCALARS, Codec
 from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec
@@ -63,6 +64,8 @@ class Call:
     """The caller's trace context. It is not among the `fields`, so it is not logged."""
     began_s: float = 0.0
     """When the node received the call. Parsing reads no clock, because the kit watches for that."""
+    put_back: PutBack | None = None
+    """The arguments with the newer fields of records of the past; `values` lacks these."""
 
     @property
     def codec_of(self) -> Callable[[Type], Codec]:
@@ -71,6 +74,8 @@ class Call:
 
     def decode(self, caller: Operation[Any, Any, Any]) -> Sequence[Any]:
         """Return the arguments, given the method that encoded them; or raise TypeError."""
+        if self.put_back is not None:
+            return self.put_back.arguments(caller.types, caller.decode)
         if caller._has_records and self.data_name is not None:
             return arguments_in(caller.decode, self.values)
         return caller.decode(self.values, self.codec_of)
@@ -172,7 +177,11 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
         return data
     try:
         if call.version <= newest.version or call.data_name not in (None, newest.data_name):
+            call.put_back = PutBack.of(call.values, suffix) if suffix else None
             call.spare = arguments_of(newest, call)
+            if call.put_back:  # the history cannot know whether a newer field is a secret
+                caller = caller_of(newest, call.version, call.name)
+                call.values = caller.encode(call.spare[: len(call.values)])
             call.context = decimals.context_in(suffix)
             call.trace = spans.parent_in(suffix) if suffix else None
         else:

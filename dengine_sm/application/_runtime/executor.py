@@ -268,6 +268,8 @@ class Evaluation:
             scope.set_times(self.time_ms, self.elapsed_ms)
             found = getattr(given, "incomplete", {}), getattr(given, "carriers", ())
             scope.seed, scope.origins = self.scope.seed, Origins(*found)
+            if args.resembled is not None:
+                scope.origins.put_back(args.resembled)
             try:
                 return operation.invoke(scope, given, codec_of)
             except Exception:

@@ -89,6 +89,9 @@ def _collection(type_: Collection, value: Any) -> Any:
 
 def _structure(type_: Structure, value: Any) -> Any:
     """Convert the fields. An instance of a subclass stays, because it may have more of them."""
+    with suppress(TypeError):
+        call_codec(type_).encode(value)
+        return value  # a copy would not have the newer fields of a stored record
     fields = type_.fields
     if isinstance(type_, TypedKeys) and isinstance(value, Mapping):
         return {key: coerced(fields[key], value[key]) if key in fields else None for key in value}

@@ -70,8 +70,15 @@ def known_in(shape: Shape, data: Any) -> Any:
     return parts if parts or isinstance(shape, RecordShape) else data
 
 
-def _content(shape: RecordShape, data: Any) -> Trace:
+def content_of(shape: RecordShape, data: Any) -> Trace:
+    """Return what the records have in common whose known fields are all equal."""
     return shape.name, "", repr(known_in(shape, data))
+
+
+def exact_traces(shape: RecordShape, data: Any) -> list[Trace]:
+    """Return those traces of a record that an unrelated one is unlikely to have."""
+    ids = [(shape.name, *one) for one in _scalars(shape, data) if type(one[1]) is int]
+    return [*ids, content_of(shape, data)]
 
 
 def _fields(shape: RecordShape, data: Any) -> Iterator[Trace]:
@@ -132,6 +139,10 @@ class Copies:
         """For each class, where the command has first stored a record that it has not read."""
         self.received = Counter[Value]()
         """The newer values in the arguments of a timer or task that it has not passed on."""
+        self.put_back: dict[int, tuple[list[Trace], dict[str, Any]]] = {}
+        """The traces and the data of the caller's records of the past that are not stored yet."""
+        self._stored: list[tuple[RecordShape, Any]] = []
+        """The built records that were stored while there were any of those."""
         self._read: dict[tuple[Any, ...], _Read] = {}
         """By class and the ids of the scalars."""
         self._traced: dict[Trace, set[Values]] = {}
@@ -152,7 +163,7 @@ class Copies:
     def _find(self, shape: RecordShape, new: Any) -> tuple[_Read | None, set[Trace]]:
         """Return a built record's original, whose every id it has, or None; and its traces."""
         for one, data, is_read in self.unindexed:
-            content, scalars = _content(one, data), [*_scalars(one, data)]
+            content, scalars = content_of(one, data), [*_scalars(one, data)]
             ids = one.name, *(scalar for _, scalar in scalars if type(scalar) is int)
             traces = {content, *((one.name, *scalar) for scalar in scalars)}
             if is_read:
@@ -162,7 +173,7 @@ class Copies:
             else:
                 self._built[content] = self._read.get(ids) if ids[1:] else None, traces
         self.unindexed.clear()
-        return self._built.get(content := _content(shape, new), (None, {content}))
+        return self._built.get(content := content_of(shape, new), (None, {content}))
 
     def doubt(self, kind: Doubt, cls: str, key: str, line: str | None = None) -> None:
         """Note a doubt about a field."""
@@ -181,13 +192,15 @@ class Copies:
     def insert(self, shape: RecordShape, new: Any, *, is_argument: bool = False) -> None:
         """Note a built record that overwrites none."""
         self._inserted.add(encode(new))
+        self._stored += [(shape, new)] * bool(self.put_back)
         self._untraced.add(shape.name)
         if is_argument:
-            self._arguments |= {_content(shape, new), *_fields(shape, new)}
+            self._arguments |= {content_of(shape, new), *_fields(shape, new)}
         self._inserted_traces |= self._find(shape, new)[1]
 
     def overwrite(self, shape: RecordShape, new: Any, old: Any, *, has_read_old: bool) -> None:
         """Note a built record that has got the unknown fields of the one that it overwrites."""
+        self._stored += [(shape, new)] * bool(self.put_back)
         for value in newer_values(shape, old) - newer_values(shape, new):
             # The class has this field, and only the caller does not.
             if has_read_old and new.get(value[1]) != shape.fills.get(value[1]):
@@ -204,7 +217,7 @@ class Copies:
             if original.values != own:
                 cls, key, _ = min(original.values ^ own)
                 self.doubt(Doubt.MAY_BE_COPY, cls, key)
-                if original.content == _content(shape, new):
+                if original.content == content_of(shape, new):
                     self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
             return
         self._untraced.add(shape.name)
@@ -258,7 +271,16 @@ class Copies:
             if value in similar or value in self._resent:
                 kind = Doubt.MAY_BE_COPY if value in similar else Doubt.MAY_BE_RESENT
                 self.doubt(kind, *value[:2], self.lines.get(value[0], ""))
+        self._note_copies_of_past()
         self._note_moved(balance)
+
+    def _note_copies_of_past(self) -> None:
+        """Doubt each record that is stored in place of a similar one of the past."""
+        originals = {trace: data for traces, data in self.put_back.values() for trace in traces}
+        for shape, new in self._stored:
+            for trace in originals.keys() & self._find(shape, new)[1]:
+                for cls, key, _ in newer_values(shape, originals[trace]) - newer_values(shape, new):
+                    self.doubt(Doubt.MAY_BE_COPY, cls, key, self.lines.get(cls, ""))
 
     def _note_moved(self, balance: Counter[Value]) -> None:
         """Doubt each field that has fewer values: a copy may differ in every known field."""
@@ -272,9 +294,9 @@ class Copies:
 
     def _note_resent(self, shape: Shape, old: Any, new: Any) -> None:
         """Put at stake the records that have left a row, and that the caller has sent again."""
-        left = {_content(*one) for one in _records_in(shape, new)}
+        left = {content_of(*one) for one in _records_in(shape, new)}
         for one in _records_in(shape, old):
-            if (content := _content(*one)) in left:
+            if (content := content_of(*one)) in left:
                 continue
             if content in self._arguments:
                 reason = f"removes such a {content[0]}, and stores the caller's copy of it"

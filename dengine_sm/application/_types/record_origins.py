@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._doubts import Doubt
-from dengine_sm.application._types.copies import Copies, lost, newer_values
+from dengine_sm.application._types.copies import Copies, Trace, exact_traces, lost, newer_values
 from dengine_sm.application._types.generated import UNSET
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import RecordShape, StoredShape
@@ -33,6 +33,8 @@ Incomplete: TypeAlias = dict[int, tuple[Any, dict[str, Any], set[str], Callable[
 INCOMPLETE: ContextVar[Incomplete | None] = ContextVar("incomplete", default=None)
 Carrier: TypeAlias = tuple[Any, dict[str, Any], RecordShape]
 """An argument of a timer that carries fields which its class lacks, with its data and shape."""
+Resembled: TypeAlias = list[tuple[Trace, dict[str, Any]]]
+"""The arguments that may be copies of records of the past: their contents, and the newer fields."""
 _CARRIERS: ContextVar[list[Carrier] | None] = ContextVar("carriers", default=None)
 
 
@@ -42,9 +44,15 @@ class OlderArguments(list[Any]):
     source: tuple[Callable[[list[Any]], Sequence[Any]], list[Any]]
     incomplete: Incomplete
     carriers: list[Carrier]
+    resembled: Resembled | None
+    """None unless the call puts records of the past back; see `past_records.py`."""
 
 
-def arguments_in(decode: Callable[[list[Any]], Sequence[Any]], values: list[Any]) -> Sequence[Any]:
+def arguments_in(
+    decode: Callable[[list[Any]], Sequence[Any]],
+    values: list[Any],
+    resembled: Resembled | None = None,
+) -> Sequence[Any]:
     """Decode arguments; they are `OlderArguments` if a record among them has other fields."""
     tokens = INCOMPLETE.set(found := Incomplete()), _CARRIERS.set(carriers := list[Carrier]())
     try:
@@ -52,8 +60,9 @@ def arguments_in(decode: Callable[[list[Any]], Sequence[Any]], values: list[Any]
     finally:
         INCOMPLETE.reset(tokens[0])
         _CARRIERS.reset(tokens[1])
-    if found or carriers:
+    if found or carriers or resembled:
         args = OlderArguments(args)
+        args.resembled = resembled
         args.source, args.incomplete, args.carriers = (decode, values), found, carriers
     return args
 
@@ -92,6 +101,17 @@ class Origins:
         """Note the newer values that the arguments of a timer or task bring along."""
         for _, data, shape in carriers:
             self.copies.received.update(newer_values(shape, data))
+
+    def put_back(self, resembled: Resembled) -> None:
+        """Note that the carriers are of the past: a command that skips one loses nothing."""
+        self.copies = Copies()
+        carriers = {n: (exact_traces(*one), one[1]) for n, one in self.noted().items()}
+        others = {-at: ([content], data) for at, (content, data) in enumerate(resembled, 1)}
+        self.copies.put_back = carriers | others
+
+    def noted(self) -> dict[int, tuple[RecordShape, dict[str, Any]]]:
+        """Return the shape and the data of each origin, by its number."""
+        return {number: (shape, self._data[number]) for _, number, shape in self._records.values()}
 
     def note(self, record: object, data: dict[str, Any], shape: RecordShape) -> None:
         """Remember the data that a record was decoded from."""
@@ -136,6 +156,7 @@ class Origins:
             data[ORIGIN] = -id(record)
         elif found and self._fits(*found[1:], shape):
             data[ORIGIN] = found[1]
+            self.copies.put_back.pop(found[1], None)
             if self._defaults and found[1] >= 0:
                 self._check_reset(type(record), shape, data, self._data[found[1]])
         else:
