@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import itertools
+import multiprocessing
 import os
 import shutil
 import tempfile
@@ -132,6 +134,39 @@ def test_reads_past_the_noted_end_only_after_a_power_failure(data, tmp_path, siz
         during_the_recovery = count(data)
 
     assert (during_the_sync, during_the_recovery, count(copy)) == ("1", "3", "3")
+
+
+@pytest.mark.parametrize("backend", ["file", "sqlite"])
+def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkeypatch, backend):
+    def counts(directory):
+        exported = cli("export", tmp_path / f"{next(numbers)}.sqlite", "--target", directory).stdout
+        with (
+            connect(SITE, directory, readonly=True) as report,
+            connect(SITE, directory, readonly=True, at="now") as past,
+        ):
+            seen = {one.query(SITE.show, COUNT) for one in (report, past)}
+        return seen | {str(int(exported.rpartition("rows: ")[2]) - 1)}  # one row is `owner`
+
+    def die_before_the_sync():
+        with service_in(data, backend) as service:
+            service.execute(SITE.do, ADD % 1)
+            monkeypatch.setattr("dengine_sm.log._embedded.writer.sync_data", lambda _: os._exit(9))
+            service.execute(SITE.do, ADD % 1)
+
+    data, numbers = tmp_path / "data", itertools.count()
+    (host := multiprocessing.get_context("fork").Process(target=die_before_the_sync)).start()
+    host.join()
+
+    after_the_kill = counts(data)
+    in_a_copy = counts(shutil.copytree(data, tmp_path / "copy", ignore=lambda *_: [".connect"]))
+    with monkeypatch.context() as patch:
+        patch.setattr("dengine_sm._history.tail.boot_id", lambda: "another")
+        after_a_reboot = counts(data)
+    with service_in(data, backend):
+        after_the_takeover = counts(data)
+
+    assert (host.exitcode, after_the_kill) == (9, {"1"})
+    assert in_a_copy == after_a_reboot == after_the_takeover == {"2"}
 
 
 @pytest.mark.parametrize("backend", ["file", "sqlite"])

@@ -14,7 +14,7 @@ from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, Block
 from dengine_sm._connect.opener import Opener
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application._hosted.connect.errors import NotLocalError
-from dengine_sm.application._model import decimals, spans
+from dengine_sm.application._model import spans
 from dengine_sm.application._model.operations import own_method
 from dengine_sm.application._model.tasks import CURRENT
 from dengine_sm.application._runtime.call_metrics import CallMetrics
@@ -54,8 +54,8 @@ class _Base(BaseConnection, Generic[M]):
         if self._opener.is_readonly:
             text = f"a connection with readonly=True cannot execute {call!r:.80}"
             raise ClientError(f"{text}; nothing was changed", code="FAILED_PRECONDITION")
-        fields = own_method(Command, call, self._machine).fields(args, kwargs)
-        return fields, key, decimals.suffix() + spans.suffix(), CURRENT.get(None) is not None
+        fields, suffix = own_method(Command, call, self._machine).parts(args, kwargs)
+        return fields, key, suffix, CURRENT.get(None) is not None
 
     def _local_query(
         self, call: Query[Any, Any, R], args: Any, kwargs: Any

@@ -283,7 +283,7 @@ class LocalReader:
         if self._link is not None:
             replica: Replica = HostReplica(machine, path, max_bytes, self._link)
         else:
-            replica = Replica(machine, path, max_bytes, has_node=True)
+            replica = Replica(machine, path, max_bytes)
         return replica.current if self._is_forced else partial(self._current_of, replica)
 
     def _choose_readonly(self) -> Callable[[], ReadableState]:

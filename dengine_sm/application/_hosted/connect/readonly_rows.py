@@ -26,12 +26,12 @@ from weakref import ref
 
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._connect.target import Directory
+from dengine_sm._history.tail import tail_of
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._hosted.connect.follower_view import TailedState
 from dengine_sm.application._hosted.connect.replica import require_readable
 from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
 from dengine_sm.errors import StorageError
-from dengine_sm.log._embedded import Tail
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.storage._closable import ClosableView
 from dengine_sm.storage._store import directory_bytes
@@ -70,7 +70,7 @@ def open_readonly(
     views = _Views(shared)
     watch = partial(_watch, shared, ref(views))
     threading.Thread(target=watch, name="dengine_sm reader", daemon=True).start()
-    tail_after = partial(Tail, path / "log")
+    tail_after = partial(tail_of, path)
     return shared, TailedState(machine, path, views.view, shared.is_current, tail_after)
 
 

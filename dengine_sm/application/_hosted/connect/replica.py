@@ -22,6 +22,7 @@ from dengine_sm._connect.target import Directory
 from dengine_sm._history import source as past
 from dengine_sm._history.open import open_source
 from dengine_sm._history.replay import replay
+from dengine_sm._history.tail import tail_of
 from dengine_sm._locations.parsing import parse
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._hosted.connect.errors import TooLargeError
@@ -32,7 +33,6 @@ from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import storage_errors
-from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._formats import stored_formats
@@ -114,18 +114,10 @@ class Replica:
         machine: the class.
         path: a data directory, in use or not, or a backup.
         max_bytes: the most memory that the state may take.
-        has_node: see `Tail`.
     """
 
-    def __init__(
-        self,
-        machine: type[Machine],
-        path: Path,
-        max_bytes: float = math.inf,
-        has_node: bool = False,
-    ) -> None:
+    def __init__(self, machine: type[Machine], path: Path, max_bytes: float = math.inf) -> None:
         self._machine, self._path, self._max_bytes = machine, path, max_bytes
-        self._has_node = has_node
         self._lock = threading.RLock()
         self._loaded: _Loaded | None = None
         self._loading: Future[_Loaded] | None = None
@@ -181,9 +173,11 @@ class Replica:
         DataDirectory(path).refuse_moved()
         with scratch_directory() as scratch, open_source(parse(path), scratch) as source:
             start, snapshot = past.sound_start(source, source.starts())
-            tail = Tail(path / "log", start, has_node=self._has_node) if path.is_dir() else None
+            tail = tail_of(path, start) if path.is_dir() else None
             blocks = tail.read() if tail else ()
-            return replayed(self._machine, path, snapshot, blocks, self._max_bytes), tail
+            application = replayed(self._machine, path, snapshot, blocks, self._max_bytes)
+            application.state.is_past = tail is None
+            return application, tail
 
 
 class HostReplica(Replica):
@@ -238,7 +232,9 @@ class PastReplica(Replica):
             if found.warning:
                 logger.warning("%s: at %s, %s", path, at, found.warning)
             blocks = found.blocks()
-            return replayed(self._machine, path, found.snapshot, blocks, format=found.format), None
+            application = replayed(self._machine, path, found.snapshot, blocks, format=found.format)
+            application.state.is_past = True
+            return application, None
 
 
 def _finish(work: Coroutine[Any, Any, Any]) -> None:

@@ -1,0 +1,191 @@
+"""After a rollback, the rows that old code reads in the past keep their newer fields."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from copy import deepcopy
+from dataclasses import replace
+from datetime import datetime
+
+import pytest
+from connect.test_urls import url as url
+from support.applications import node_of, program
+from support.cli import cli
+from support.polling import until
+from support.variants import spread
+
+from dengine_sm import CommandFailed, connect
+from dengine_sm.application._types.past_records import PastRecords
+
+SHOP = """
+import pydantic
+from dengine_sm import Secret
+
+@dataclasses.dataclass
+class Address:
+    city: str
+    {address}
+
+{head}
+    email: str
+    homes: list[Address]
+    {customer}
+
+class Shop(Machine, strict={strict}):
+    customers: Table[int, Customer]
+
+    @command
+    def do(self, code: str, rows: dict[int, Customer]) -> None:
+        exec(code, globals() | dict(self=self, rows=rows, customers=self.customers))
+
+    @query
+    def everyone(self) -> dict[int, Customer]:
+        return self.customers.range()
+
+    @query
+    def copies(self) -> dict[int, Customer]:
+        return dict((key, dataclasses.replace(one)) for key, one in self.customers.items())
+
+    @query
+    def newer(self) -> dict[int, tuple[str | None, int]]:
+        rows = self.customers.items()
+        return dict((key, (one.vat_id, one.homes[0].zip)) for key, one in rows)
+"""
+HEADS = {
+    "dataclass": "@dataclasses.dataclass\nclass Customer:",
+    "slots": "@dataclasses.dataclass(frozen=True, slots=True)\nclass Customer:",
+    "model": "class Customer(pydantic.BaseModel):",
+    "tuple": "class Customer(NamedTuple):",
+}
+FILL = """
+for key, vat_id in (1, 'V1'), (2, 'V2'), (3, None):
+    customers[key] = Customer(email='same@example.org', homes=[Address('Rome', key)], vat_id=vat_id)
+"""
+MISTAKE = """
+del customers[1]
+customers[3] = Customer(email='wrong', homes=[Address('Oslo', 9)], vat_id='wrong')
+"""
+PUT_BACK = "for key, row in rows.items(): customers.setdefault(key, row)"
+OVERWRITE = "for key, row in rows.items(): customers[key] = row"
+BEFORE = {1: ("V1", 1), 2: ("V2", 2), 3: (None, 3)}
+DOUBT = r"missing the field (Address\.zip|Customer\.vat_id), and has stored a record that may be"
+
+
+@pytest.fixture(autouse=True)
+def _own_past(monkeypatch):
+    monkeypatch.setattr(PastRecords, "returned", {})
+    monkeypatch.setattr(PastRecords, "_originals", {})
+
+
+class Rollback:
+    """A release has added fields, damaged two rows, and was rolled back."""
+
+    def __init__(self, where, kind="dataclass", *, is_strict=True, before_mistake=lambda: None):
+        parts = {"head": HEADS[kind], "strict": is_strict}
+        vat_id = "vat_id: Annotated[str | None, Secret] = None"
+        self.where = where
+        self.old = program(SHOP.format(**parts, address="", customer="")).Shop
+        self.new = program(SHOP.format(**parts, address="zip: int = 0", customer=vat_id)).Shop
+        self.run("pass", {})
+        with connect(self.new, where, host=True) as shop:
+            shop.execute(self.new.do, FILL, {})
+            before_mistake()
+            self.before = datetime.now()
+            until(lambda: (datetime.now() - self.before).total_seconds() > 0.005)
+            shop.execute(self.new.do, MISTAKE, {})
+
+    def run(self, code, rows):
+        with connect(self.old, self.where, host=True) as shop:
+            shop.execute(self.old.do, code, rows)
+
+    def past(self, query="everyone"):
+        with connect(self.old, self.where, readonly=True, at=self.before) as past:
+            return past.query(getattr(self.old, query))
+
+    def newer(self):
+        with connect(self.new, self.where, readonly=True) as shop:
+            return shop.query(self.new.newer)
+
+
+@pytest.mark.parametrize(("kind", "way"), spread(HEADS, ["host", "worker", "newer host", "node"]))
+def test_rows_of_the_past_keep_their_newer_fields(tmp_path, kind, way):
+    async def on_node():
+        async with node_of(old, tmp_path) as node:
+            await node.execute(old.do, OVERWRITE, rows)
+
+    old = (rollback := Rollback(tmp_path, kind)).old
+    rows = rollback.past()
+
+    if way == "node":
+        asyncio.run(on_node())
+    elif way == "host":
+        rollback.run(OVERWRITE, rows)
+    else:
+        host = old if way == "worker" else rollback.new
+        with connect(host, tmp_path, host=True), connect(old, tmp_path, host=False) as worker:
+            worker.once("repair").execute(old.do, OVERWRITE, rows)
+
+    assert rollback.newer() == BEFORE
+
+
+def test_only_the_lost_rows_are_put_back_on_a_shared_log(url):
+    rollback = Rollback(url)
+
+    rollback.run(PUT_BACK + "\ncustomers[4] = Customer('new', [Address('Bern')])", rollback.past())
+
+    assert rollback.newer() == BEFORE | {3: ("wrong", 9), 4: (None, 0)}
+
+
+def test_rows_of_a_backup_are_put_back_and_the_history_shows_no_newer_secret(tmp_path):
+    data, backup = tmp_path / "data", tmp_path / "backup.tar"
+    rollback = Rollback(data, before_mistake=lambda: cli("backup", backup, "--target", data))
+    rows = connect(rollback.old, backup, readonly=True).query(rollback.old.everyone)
+    rows[1].email = "edited@example.org"
+
+    rollback.run(OVERWRITE, rows)
+
+    assert rollback.newer() == BEFORE
+    shown = cli("history", "--target", data, "--limit", 1, "--json").stdout
+    assert ("edited@example.org" in shown, "V1" in shown) == (True, False)
+
+
+def test_a_copy_that_would_lose_a_newer_field_is_refused_if_strict(tmp_path):
+    rollback = Rollback(tmp_path)
+    row = rollback.past()[1]
+
+    with connect(rollback.old, tmp_path, host=True) as shop:
+        for code, rows in [
+            (PUT_BACK, {1: deepcopy(row)}),
+            (PUT_BACK, {1: pickle.loads(pickle.dumps(row))}),
+            (PUT_BACK, {1: replace(row, homes=[])}),
+            (PUT_BACK, rollback.past("copies")),
+            (OVERWRITE, {3: replace(row)}),
+            ("customers[1] = dataclasses.replace(rows[1], homes=[])", {1: row}),
+        ]:
+            with pytest.raises(CommandFailed, match=DOUBT):
+                shop.execute(rollback.old.do, code, rows)
+        shop.execute(rollback.old.do, OVERWRITE, {2: replace(rollback.past()[2])})
+
+    assert rollback.newer() == {2: ("V2", 2), 3: ("wrong", 9)}
+
+
+def test_such_a_copy_is_stored_with_a_warning_otherwise(tmp_path, caplog):
+    rollback = Rollback(tmp_path, is_strict=False)
+
+    rollback.run("customers[1] = dataclasses.replace(rows[1])", rollback.past())
+
+    assert rollback.newer()[1] == (None, 1)
+    assert caplog.text.count("missing the field Customer.vat_id") == 1
+
+
+def test_only_the_records_that_the_program_still_has_are_remembered(tmp_path, monkeypatch):
+    rollback = Rollback(tmp_path)
+    with connect(rollback.old, tmp_path, readonly=True, at=rollback.before) as past:
+        row = past.query(rollback.old.everyone)[1]
+        monkeypatch.setattr(PastRecords, "_sweep_at", 0)
+        past.query(rollback.old.copies)
+
+    kept = {id(row), id(row.homes[0])}
+    assert PastRecords.returned.keys() & kept == kept
+    assert sum(type(one[0]) is type(row) for one in PastRecords.returned.values()) == 1
