@@ -179,6 +179,27 @@ def test_such_a_copy_is_stored_with_a_warning_otherwise(tmp_path, caplog):
     assert caplog.text.count("missing the field Customer.vat_id") == 1
 
 
+def test_a_row_without_a_newer_key_is_no_copy_of_one_that_has_it(tmp_path, caplog):
+    def shop(key):
+        head = "from typing import NotRequired, TypedDict\nclass Customer(TypedDict):"
+        return program(SHOP.format(head=head, strict=False, address="", customer=key)).Shop
+
+    old, new = shop(""), shop("vat_id: NotRequired[str]")
+    rows = {1: {"email": "a", "homes": [], "vat_id": "V1"}, 2: {"email": "a", "homes": []}}
+    for machine, given in (old, {}), (new, rows):
+        with connect(machine, tmp_path, host=True) as live:
+            live.execute(machine.do, PUT_BACK, given)
+    lost = connect(old, tmp_path, readonly=True, at="now").query(old.everyone)
+    caplog.clear()
+
+    with connect(old, tmp_path, host=True) as live:
+        live.execute(old.do, "customers.clear()", {})
+        live.execute(old.do, PUT_BACK, lost)
+
+    assert connect(new, tmp_path, readonly=True).query(new.everyone) == rows
+    assert "may be a copy" not in caplog.text
+
+
 def test_only_the_records_that_the_program_still_has_are_remembered(tmp_path, monkeypatch):
     rollback = Rollback(tmp_path)
     with connect(rollback.old, tmp_path, readonly=True, at=rollback.before) as past:

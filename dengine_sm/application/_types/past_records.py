@@ -12,7 +12,8 @@ A copy does not get the fields. The node has a doubt if the command stores one w
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
@@ -53,13 +54,11 @@ class PastRecords(Origins):
         """Run a query, and remember the records that it reads."""
         if len(cls.returned) + len(cls._originals) > cls._sweep_at:
             cls._sweep()
-        token = ORIGINS.set(origins := Origins({}))
-        try:
-            return query(*args)
-        finally:
-            ORIGINS.reset(token)
-            for shape, data in origins.noted().values():
-                cls._note_original(shape, data)
+        with _noted_by(Origins({})) as origins:
+            result = query(*args)
+        for shape, data in origins.noted().values():
+            cls._note_original(shape, data)
+        return result
 
     @classmethod
     def _note_original(cls, shape: RecordShape, data: Any) -> None:
@@ -81,14 +80,11 @@ class PastRecords(Origins):
     def copy_of(cls, type_: Type, result: Any) -> Any:
         """Within `read_by`, copy a query's result, and remember the newer fields of its records."""
         (data,), shapes = passed_on([type_], [result], [])
-        token = ORIGINS.set(None)
-        try:
-            decode = (_codec_of(type_, shapes[0]) if shapes else call_codec(type_)).decode
-            found = arguments_in(lambda _: [decode(data)], [])
-        finally:
-            ORIGINS.reset(token)
-        cls.returned.update((id(one[0]), one) for one in getattr(found, "carriers", ()))
-        return found[0]
+        with _noted_by(Origins({})) as origins:
+            copy = (_codec_of(type_, shapes[0]) if shapes else call_codec(type_)).decode(data)
+        for key, (record, number, shape) in origins._records.items():
+            cls.returned[key] = record, origins._data[number], shape
+        return copy
 
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
         """Return the data of an argument, with its newer fields if it is a record of the past."""
@@ -103,11 +99,8 @@ class PastRecords(Origins):
 
     def sent(self, types: Sequence[Type], args: Sequence[Any]) -> tuple[list[Any], bytes] | None:
         """Return the data of a command's arguments, and its suffix; None if it needs none."""
-        token = ORIGINS.set(self)
-        try:
+        with _noted_by(self):
             values, shapes = passed_on(types, args, [])
-        finally:
-            ORIGINS.reset(token)
         has_any = shapes or self._resembled
         return (values, encode(encode([shapes or [], self._resembled]))) if has_any else None
 
@@ -136,6 +129,15 @@ class PutBack(NamedTuple):
         codecs = dict(zip(types, map(_codec_of, types, shapes), strict=False))
         decode = partial(decode, codec_of=lambda one: codecs.get(one) or call_codec(one))
         return arguments_in(decode, self.values, [(tuple(a), dict(b)) for a, b in copies])
+
+
+@contextmanager
+def _noted_by(origins: Origins) -> Iterator[Origins]:
+    token = ORIGINS.set(origins)
+    try:
+        yield origins
+    finally:
+        ORIGINS.reset(token)
 
 
 def _codec_of(type_: Type, shape: StoredShape) -> Codec:
