@@ -18,10 +18,7 @@ if TYPE_CHECKING:
 
     from dengine_sm._connect.dispatcher import Dispatcher
 
-_OWN_THREAD = (
-    "a blocking connection cannot be used in a command or an async task: the node would wait for "
-    "itself. In an async task, use connect_async"
-)
+_OWN_THREAD = "a blocking connection cannot be used in a command: the node would wait for itself"
 _DOWN = """\
 # HELP dengine_sm_up Whether the node answers.
 # TYPE dengine_sm_up gauge

@@ -355,6 +355,15 @@ class DataDirectory:
             return "the machine was restarted, and this backend may not survive that"
         return None
 
+    def was_opened_since_boot(self) -> bool:
+        """Tell whether a node runs on these very files, or was killed since the last boot."""
+        with suppress(OSError, StorageError):
+            if (record := _read_record(self.path)) and record.boot_id and not record.was_closed:
+                status = (self.path / record.name).stat()
+                place = _boot_id(), status.st_dev, status.st_ino
+                return place == (record.boot_id, record.device, record.inode)
+        return False
+
     def readable_state(self, backend: str, survives: Survives, needs_identity: bool) -> Path:
         """Return the state in use, without the lock.
 

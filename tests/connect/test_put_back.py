@@ -150,6 +150,17 @@ def test_rows_of_a_backup_are_put_back_and_the_history_shows_no_newer_secret(tmp
     assert ("edited@example.org" in shown, "V1" in shown) == (True, False)
 
 
+def test_rows_of_a_restored_directory_keep_their_newer_fields(tmp_path):
+    data, backup, restored = tmp_path / "data", tmp_path / "backup.tar", tmp_path / "restored"
+    rollback = Rollback(data, before_mistake=lambda: cli("backup", backup, "--target", data))
+    cli("restore", backup, "--target", restored)
+    rows = connect(rollback.old, restored, readonly=True).query(rollback.old.everyone)
+
+    rollback.run(OVERWRITE, rows)
+
+    assert rollback.newer() == BEFORE
+
+
 def test_a_copy_that_would_lose_a_newer_field_is_refused_if_strict(tmp_path):
     rollback = Rollback(tmp_path)
     row = rollback.past()[1]

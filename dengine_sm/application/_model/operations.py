@@ -232,7 +232,8 @@ class Operation(Generic[M_contra, P, R_co]):
     def parts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], bytes]:
         """Return `fields`, and what follows them: above all, the `decimal` and trace contexts."""
         fields, suffix = self.fields(args, kwargs), decimals.suffix() + spans.suffix()
-        if self._has_records and (sent := self.with_past_records(self.bind(args, kwargs))):
+        may_put_back = self._has_records and PastRecords.exist()
+        if may_put_back and (sent := self.with_past_records(self.bind(args, kwargs))):
             fields[2], suffix = sent[0], suffix + sent[1]
         return fields, suffix
 

@@ -50,6 +50,8 @@ class MachineTests(Fixtures):
         def invariant_stock_is_not_negative(self, inventory):  # optional
             assert all(left >= 0 for left in inventory.stock.values())
 
+    Three more tests check the machine's effects against DET-1, DET-2 and SNAP-2.
+
     By default, an argument is one of these:
 
     - a few small values of its annotation, so that calls use the same keys;

@@ -175,9 +175,7 @@ class Replica:
             start, snapshot = past.sound_start(source, source.starts())
             tail = tail_of(path, start) if path.is_dir() else None
             blocks = tail.read() if tail else ()
-            application = replayed(self._machine, path, snapshot, blocks, self._max_bytes)
-            application.state.is_past = tail is None
-            return application, tail
+            return replayed(self._machine, path, snapshot, blocks, self._max_bytes), tail
 
 
 class HostReplica(Replica):
@@ -232,9 +230,7 @@ class PastReplica(Replica):
             if found.warning:
                 logger.warning("%s: at %s, %s", path, at, found.warning)
             blocks = found.blocks()
-            application = replayed(self._machine, path, found.snapshot, blocks, format=found.format)
-            application.state.is_past = True
-            return application, None
+            return replayed(self._machine, path, found.snapshot, blocks, format=found.format), None
 
 
 def _finish(work: Coroutine[Any, Any, Any]) -> None:
