@@ -60,6 +60,13 @@ def private_server(node: Node, socket: Path) -> NodeServer:
     )
 
 
+def require_deployed(visitor: Node) -> None:
+    """Raise `ConfigError` if a node has another version of a custom machine than its log."""
+    versions = core_of(visitor).manager.versions
+    if versions is not None and not versions.is_own:
+        raise not_deployed(versions.own, versions.current)
+
+
 class NodeRunner:
     """Runs a new node each time that this process becomes the host."""
 
@@ -145,9 +152,8 @@ class NodeRunner:
             await node.start()
         finally:
             hosting.report(Happened.NODE_START_ENDED)
-        versions = core_of(node).manager.versions
-        if self._directory.is_visitor and versions is not None and not versions.is_own:
-            raise not_deployed(versions.own, versions.current)
+        if self._directory.is_visitor:
+            require_deployed(node)
         self.note_data()
         returned_ms = hosting.clock.boot_ms() + _RETURN_MS
         hosting.unlisted_until_ms = min(hosting.unlisted_until_ms, returned_ms)

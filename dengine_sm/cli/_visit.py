@@ -29,7 +29,7 @@ from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.retries import Backoff
 from dengine_sm._base.threads import in_thread
-from dengine_sm._connect.serving import private_server
+from dengine_sm._connect.serving import private_server, require_deployed
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, range_of
@@ -99,6 +99,8 @@ async def node_for(
             yield visit
             return
         node = await stack.enter_async_context(visit)
+        if runs_code and use is Use.WRITE:  # the service would give the command another meaning
+            require_deployed(node)
         # It asks for no login, because the URL or the files give access to all data anyway.
         server = private_server(node, socket := scratch / "socket")
         await server.start()

@@ -91,6 +91,16 @@ def test_call_opens_the_directory_of_a_stopped_custom_machine(tmp_path):
     assert cli("call", "add 2", "--target", tmp_path, "--machine", "support.sums:Sum").stdout == "3"
 
 
+def test_call_refuses_a_version_that_is_not_deployed(tmp_path):
+    with connect(Sum, tmp_path) as machine:
+        machine.execute(b"add 1")
+    later = "--target", tmp_path, "--machine", "support.sums:Hundreds"
+
+    assert "deploy that version first" in cli("call", "add 2", *later, code=3).stderr
+    with connect(Sum, tmp_path) as machine:
+        assert machine.query(b"total") == b"1"
+
+
 def test_call_sends_nothing_to_a_key_value_store(store):
     assert "is no Machine" in cli("call", "add 2", *store, code=5).stderr
 
