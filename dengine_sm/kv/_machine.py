@@ -86,7 +86,10 @@ class KeyValueOptions:
     max_key_bytes: int | None = None
     """Longer keys are rejected; None keeps what the state has, at first 65,536."""
     max_value_bytes: int | None = None
-    """Longer values are rejected; None keeps what the state has, at first 16 MiB."""
+    """Longer values are rejected; None keeps what the state has, at first 16 MiB.
+
+    Through a server, `server.max_request_bytes` limits a value too.
+    """
     max_sessions: int | None = None
     """Most open sessions; None keeps what the state has, at first 65,536."""
     history_bytes: int | None = None

@@ -80,7 +80,7 @@ class HeaderKeeper:
                     return
         await manifest.set_filling(False)
         raise CommitLogError(
-            f"{store.name} is in use; expected a new one. Name another in [log.options]"
+            f"{store.name} is in use; expected a new one. Name another in the URL or [log.options]"
         )
 
     async def _is_unused(self, own: Header) -> bool:

@@ -266,7 +266,7 @@ class NodeCore:
         self._applying = self._spawn(applier.run())
         await self._unless_failed(self._catch_up(applied))
         what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"
-        if config.log.url and applier.applied == LogId.ZERO:
+        if config.log.url and config.log.create and applier.applied == LogId.ZERO:
             named = offered(self.log, SupportsIdentity)
             logger.warning("%s is a new, empty log", named.store.name if named else "the URL")
         if times := self.running().times:
