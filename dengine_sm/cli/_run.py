@@ -145,7 +145,7 @@ def run(
     Prints a line that begins with `ready` once it serves, and stops at SIGTERM or Ctrl-C. Tells
     systemd the same, in a unit with `Type=notify`.
 
-    It accepts the flags of a single etcd node, and takes --data-dir for --target. It refuses flags
+    It accepts the flags of a single etcd node, including its data directory. It refuses flags
     for peers, such as --initial-cluster. Unlike etcd, a node that other hosts can reach needs TLS
     and authentication, or [server] allow_insecure.
     """

@@ -181,6 +181,7 @@ def test_only_the_outermost_call_or_a_close_ends_the_service(opened, tmp_path):
 @pytest.mark.parametrize("machine", [Shop, Declared])
 def test_the_errors_of_a_client_name_serve_and_it_creates_nothing(opened, where, machine):
     client = opened(machine, where, timeout_s=0.1)
+    until(hosting(client).has_looked.is_set)
     send, ask = (Shop.add, Shop.read) if machine is Shop else (b"add 1", b"total")
 
     for call in lambda: client.execute(send), lambda: client.query(ask), client.open, client.status:
@@ -383,6 +384,19 @@ def test_a_class_without_needs_serve_can_serve_too(opened, where):
         assert shop.execute(Plain.add) == 2
 
     assert shop.execute(Plain.add) == 3
+
+
+def test_serve_deploys_although_a_script_with_the_same_code_hosts(opened, tmp_path):
+    class Undeclared(Second, needs_serve=False):
+        pass
+
+    with opened(Shop, tmp_path).serve():
+        pass
+    script = opened(Undeclared, tmp_path)
+    assert script.status()["machine"]["version"] == 1
+
+    with opened(Undeclared, tmp_path).serve() as service:
+        assert service.status()["machine"]["version"] == 2
 
 
 @pytest.mark.parametrize(
