@@ -235,7 +235,11 @@ class Rounds:
             wait([asyncio.run_coroutine_threadsafe(gate.end_jobs(grace_s), self._loop)], grace_s)
         self._close(writer, gate)
         if writer.is_closed:
-            logger.warning("%s: is handed over at position %d", self.note.target, writer.end)
+            text = (
+                "%s: has all commits up to position %d for the next instance. If that one has "
+                "restored an earlier position, it has not waited, and the rest is lost"
+            )
+            logger.warning(text, self.note.target, writer.end)
 
     def _close(self, writer: BranchWriter, gate: Gate) -> None:
         """Refuse further commands, ship the rest, and create the closing object."""

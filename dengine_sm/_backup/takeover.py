@@ -195,6 +195,11 @@ class Takeover:
         """Wait for the closing object; return False if the writer is not one that hands over."""
         number, settings = self._last_writer()
         if "interval_s" not in settings:
+            text = (
+                "%s: its writer has no auto_restore, or an earlier release, and does not hand "
+                "over. Unless it has stopped cleanly, the commits that it has not uploaded are lost"
+            )
+            logger.warning(text, self._target.name)
             return False
         patience_s = 0 if number in self._silent else handover_s(settings["interval_s"])
         deadline_s = time.monotonic() + patience_s

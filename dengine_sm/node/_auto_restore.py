@@ -76,7 +76,7 @@ async def restore_if_empty(
     schema: bytes,
     try_start: Callable[[Path], Coroutine[Any, Any, None]],
     role: Role,
-) -> None:
+) -> bool:
     """Restore an empty or half restored directory, which then stays locked for the node.
 
     Args:
@@ -86,9 +86,12 @@ async def restore_if_empty(
         schema: a digest of that of a `Machine`; otherwise empty.
         try_start: starts and stops a node on another directory.
         role: of the node.
+
+    Returns:
+        Whether it has taken a backup over.
     """
     if not await in_thread(directory.lock_if_unfilled):
-        return
+        return False
     if role.check_server is not None:
         await role.check_server()
     silent = set[int]()
@@ -111,10 +114,10 @@ async def restore_if_empty(
             source.discard_tree(copy)
             remove_directory(copy)
 
-    def restore() -> None:
+    def restore() -> bool:
         with closing(open_target(where)) as target:
             if not has_backup(target):
-                return
+                return False
             with directory.restoring() as scratch:
                 takeover = Takeover(target, scratch, progress, silent)
                 takeover.check_format(readable)
@@ -124,10 +127,11 @@ async def restore_if_empty(
                     role.keep_history(history)
                 needs_trial = is_deploy or takeover.may_have_writer()
                 takeover.run(directory.path, accept, rehearse if needs_trial else None)
+        return True
 
     restoring = asyncio.ensure_future(in_thread(despite_expiry, restore))
     try:
-        await asyncio.shield(restoring)
+        return await asyncio.shield(restoring)
     except asyncio.CancelledError:
         is_cancelled.set()
         with suppress(Exception):  # the lock must outlast the thread's writes

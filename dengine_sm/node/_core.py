@@ -162,6 +162,7 @@ class NodeCore:
         self.manager = MachineManager(self.source, self.directory, self._store, self.log)
         self.defragmenter = Defragmenter(self.manager, self.source, self.directory, self._store)
         self._fence: Fence | None = None
+        self._has_taken_over = False
         if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
             self._fence = Fence(self.log, lambda: self.shipper, self.directory.path, self._end_jobs)
         self.proposer = Proposer(cast("CommitLog", self._fence or self.log))
@@ -208,6 +209,11 @@ class NodeCore:
                 await self._open()
             except BaseException as exc:
                 self.failure = self.failure or exc
+                if self._has_taken_over:
+                    logger.error(
+                        "the start has failed after the backup was taken over, so the earlier "
+                        "instance accepts no writes either; start another, of a release that works"
+                    )
                 await asyncio.shield(self.begin_stop())
                 raise
 
@@ -217,7 +223,7 @@ class NodeCore:
             with storage_errors(self.directory.path.parent, "create"):
                 make_private(self.directory.path.parent)
         if self._fence is not None:
-            await restore_if_empty(
+            self._has_taken_over = await restore_if_empty(
                 config.backup.target,
                 self.directory,
                 self.source,

@@ -185,12 +185,13 @@ async def test_the_wait_for_a_killed_instance_follows_its_latest_interval(monkey
     assert "its writer has not handed over" in caplog.text
 
 
-async def test_a_writer_that_does_not_hand_over_is_not_waited_for():
+async def test_a_writer_that_does_not_hand_over_is_not_waited_for(caplog):
     async with plain_node_on("old") as old:
         await count_up(old)
         await core_of(old).shipper.flush()
 
         assert await life(node_on("new")) == 2
+        assert "does not hand over" in caplog.text
 
 
 async def test_what_expires_during_a_takeover_is_no_damage(monkeypatch):
@@ -237,6 +238,16 @@ async def test_code_that_cannot_load_the_state_leaves_the_old_instance_alone(has
             await node_on("new", Fragile).start()
 
         assert (branches(), await count_up(old)) == ([1], 2)
+
+
+async def test_a_start_that_fails_on_the_last_commits_says_so(monkeypatch, caplog):
+    async with node_on("old") as old:
+        before_branch(monkeypatch, 2, lambda: old.propose(b"poison"))
+
+        with pytest.raises((DEngineError, ValueError), match="a bug of the new release"):
+            await node_on("new", Fragile).start()
+
+    assert "the earlier instance accepts no writes either" in caplog.text
 
 
 @pytest.mark.parametrize("way", ["connect", "run"])
