@@ -49,7 +49,8 @@ def to_log(
     """
     with closing(DataDirectory(data_dir)) as directory:
         directory.open_to_read()  # keeps nodes out until the note does
-        end, noted = range_of(InDirectory(data_dir), None, None).last.index, _note_in(data_dir)
+        source = InDirectory(data_dir, is_copied=True)
+        end, noted = range_of(source, None, None).last.index, _note_in(data_dir)
         # The snapshot comes first, so that a directory that cannot be read creates no log.
         snapshot = take()
         may_create = config.log.create and noted is None

@@ -15,7 +15,11 @@ from dengine_sm.config import NodeConfig
 
 @contextmanager
 def open_source(
-    where: Location | NodeConfig, scratch: Path, branch: int | None = None
+    where: Location | NodeConfig,
+    scratch: Path,
+    branch: int | None = None,
+    *,
+    is_copied: bool = False,
 ) -> Iterator[Source]:
     """Yield a history, and change nothing there; not in a running event loop.
 
@@ -23,6 +27,7 @@ def open_source(
         where: a data directory, in use or not; a backup; or a node's configuration, with any log.
         scratch: for downloaded and unpacked files.
         branch: of a continuous backup; None for the current one.
+        is_copied: see `InDirectory`.
     """
     if isinstance(where, NodeConfig):
         if unopened_log(where, where.node.data_dir / "log")[0].is_shared:
@@ -35,6 +40,6 @@ def open_source(
         with in_target(where.text, scratch, branch) as backup:
             yield backup
     elif where.kind is Kind.DIRECTORY:
-        yield InDirectory(where.path)
+        yield InDirectory(where.path, is_copied=is_copied)
     else:
         yield InBackup(where.path, scratch)

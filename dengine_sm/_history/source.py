@@ -25,7 +25,7 @@ from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
-from dengine_sm.log._embedded import first_id, segment_paths, time_at
+from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
@@ -266,10 +266,15 @@ def _read_errors() -> Iterator[None]:
 
 
 class InDirectory:
-    """The history in a data directory with the log `embedded`, in use or not."""
+    """The history in a data directory with the log `embedded`, in use or not.
 
-    def __init__(self, path: Path) -> None:
-        self._log = path / "log"
+    Args:
+        path: the directory.
+        is_copied: whether to read all that its next node would, and not only what queries see.
+    """
+
+    def __init__(self, path: Path, *, is_copied: bool = False) -> None:
+        self._log, self._is_copied = path / "log", is_copied
         if not segment_paths(self._log):
             raise NoHistoryError(
                 f"{path}: expected a backup, or a data directory with the log 'embedded'; for a "
@@ -296,7 +301,8 @@ class InDirectory:
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Read the log up to its synced end."""
-        return tail_of(self._log.parent, start).read()
+        tail = Tail(self._log, start) if self._is_copied else tail_of(self._log.parent, start)
+        return tail.read()
 
 
 class InBackup:

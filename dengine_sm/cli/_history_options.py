@@ -35,7 +35,12 @@ def moment_option(name: str, help_text: str) -> Callable[[Any], Any]:
 
 @contextmanager
 def read_range(
-    source: Target | Ask, since: Moment | None, until: Moment | None, branch: int | None = None
+    source: Target | Ask,
+    since: Moment | None,
+    until: Moment | None,
+    branch: int | None = None,
+    *,
+    is_copied: bool = False,
 ) -> Iterator[tuple[LogRange, Path]]:
     """Yield `range_of` a target, and a temporary directory; say on stderr what `until` means.
 
@@ -44,6 +49,7 @@ def read_range(
         since: see `range_of`.
         until: see `range_of`.
         branch: of a continuous backup; None for the current one.
+        is_copied: see `InDirectory`.
     """
     target = source.target if isinstance(source, Ask) else source
     with ExitStack() as stack:
@@ -60,7 +66,7 @@ def read_range(
 
             def read() -> LogRange:
                 files = Path(mkdtemp(dir=scratch))
-                found = stack.enter_context(open_source(place, files, branch))
+                found = stack.enter_context(open_source(place, files, branch, is_copied=is_copied))
                 return _range_in(found, since, until)
 
             log_range = despite_expiry(read)

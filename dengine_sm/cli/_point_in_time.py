@@ -35,7 +35,7 @@ def rewind(
         raise ConfigError(f"--target: expected a directory outside {path}")
     backend = stored_by(path) if path and path.is_dir() else ""
     with (
-        read_range(source, None, until, branch) as (log_range, scratch),
+        read_range(source, None, until, branch, is_copied=True) as (log_range, scratch),
         progress_bar("restoring") as advance,
     ):
         pending = restore_point(

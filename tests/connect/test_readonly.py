@@ -158,6 +158,7 @@ def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkey
     host.join()
 
     after_the_kill = counts(data)
+    cli("restore", data, "--target", tmp_path / "restored")
     in_a_copy = counts(shutil.copytree(data, tmp_path / "copy", ignore=lambda *_: [".connect"]))
     with monkeypatch.context() as patch:
         patch.setattr("dengine_sm.node._directory._boot_id", lambda: "another")
@@ -167,6 +168,7 @@ def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkey
 
     assert (host.exitcode, after_the_kill) == (9, {"1"})
     assert in_a_copy == after_a_reboot == after_the_takeover == {"2"}
+    assert counts(tmp_path / "restored") == {"2"}  # SYNCED may be stale, so a restore takes all
 
 
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
