@@ -178,7 +178,8 @@ class Doubt(Enum):
     """Old code overwrites or removes a record, and stores what may be a copy of it.
 
     The copy does not get the fields that newer code has added to the original. Store the original.
-    This also holds when a record was read with `at=` or from a backup, and a copy is put back.
+    This also holds when a record was read with `at=`, from a backup or from a restored directory,
+    and the same process stores a copy.
     """
 
     MAY_BE_RESENT = (

@@ -471,6 +471,12 @@ def stored_by(data_dir: Path) -> str:
     return record.backend if record else ""
 
 
+def is_only_restored(data_dir: Path) -> bool:
+    """Tell whether a restore has filled a directory, and no node has built a state there."""
+    record = _read_record(data_dir)
+    return record is None or (record.name, record.inode) == ("state-0", 0)
+
+
 def reached_in(data_dir: Path) -> LogId:
     """Return `DataDirectory.reached` without a lock."""
     return _reached(_read_record(data_dir))

@@ -44,6 +44,10 @@ class Shop(Machine, strict={strict}):
         return self.customers.range()
 
     @query
+    def count(self) -> int:
+        return len([*self.customers.values()])
+
+    @query
     def copies(self) -> dict[int, Customer]:
         return dict((key, dataclasses.replace(one)) for key, one in self.customers.items())
 
@@ -159,6 +163,27 @@ def test_rows_of_a_restored_directory_keep_their_newer_fields(tmp_path):
     rollback.run(OVERWRITE, rows)
 
     assert rollback.newer() == BEFORE
+
+
+def test_a_row_of_the_present_does_not_revert_a_later_value_of_a_newer_field(tmp_path):
+    rollback = Rollback(tmp_path)
+    rows = connect(rollback.old, tmp_path, readonly=True).query(rollback.old.everyone)
+    with connect(rollback.new, tmp_path, host=True) as shop:
+        shop.execute(rollback.new.do, "customers[2].vat_id = 'later'", {})
+
+    rollback.run(OVERWRITE, rows)
+
+    assert rollback.newer()[2] == ("later", 2)
+
+
+def test_a_query_that_returns_no_record_makes_no_later_row_a_copy(tmp_path):
+    rollback = Rollback(tmp_path)
+    rows = connect(rollback.old, tmp_path, readonly=True).query(rollback.old.everyone)
+    assert rollback.past("count") == 3
+
+    rollback.run(PUT_BACK, {4: rows[2]})
+
+    assert rollback.newer()[4] == (None, 0)
 
 
 def test_a_copy_that_would_lose_a_newer_field_is_refused_if_strict(tmp_path):

@@ -123,7 +123,9 @@ class Operation(Generic[M_contra, P, R_co]):
                 return PastRecords.copy_of(self.result_type, result)
             return self.copy_of(result)
 
-        return scope.run(self.function, args, {}, self.is_read_only, finish)
+        if not any(isinstance(part, Structure) for part in self.result_type.reachable()):
+            return self.invoke(scope, args)  # it returns nothing that could be put back
+        return PastRecords.read_by(scope.run, self.function, args, {}, self.is_read_only, finish)
 
     def attempt(
         self,

@@ -25,7 +25,6 @@ from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.read_set import ReadSet, Recording, has_changed
-from dengine_sm.application._types.past_records import PastRecords
 from dengine_sm.application.failures import InvalidCallError, SchemaError, outdated
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CorruptionError
@@ -55,8 +54,8 @@ class ReadableState:
         """The dry run of this program's deploy, until the deploy has taken effect."""
         self.is_private = False
         """Whether the state belongs to one reader, so a preview needs no other node's agreement."""
-        self.may_be_past = False
-        """Whether a read-only connection reads it, as it would a backup or a restored copy."""
+        self.is_past = False
+        """Whether it is an earlier state or a backup, whose rows a command may put back."""
         self.metrics = CallMetrics()
         """What has run on this state; a node serves those of its own state."""
         self._rehearsed_on: Binding | None = None
@@ -181,8 +180,7 @@ class ReadableState:
                     self._forget_rehearsal(scope.binding)
                 if previews or version <= scope.binding.cls.version:
                     try:
-                        is_traced = self.may_be_past and bool(scope.binding.unknown)
-                        result = PastRecords.read_by(run, scope) if is_traced else run(scope)
+                        result = run(scope)
                     except Exception as exc:
                         raise_interruption(exc)
                         if previews or not rows.has_missed_index:
@@ -257,7 +255,7 @@ class ReadableState:
                 text = "expected a query that this version of the machine has"
                 raise InvalidCallError(text, code="INVALID_ARGUMENT")
             copies = call.received(args, kwargs)
-            is_traced = self.may_be_past and bool(scope.binding.unknown)
+            is_traced = self.is_past and bool(scope.binding.unknown)
             invoke = query.invoke_in_past if is_traced else query.invoke
             succeeded, value = query.attempt(raise_if_foreign, invoke, scope, copies)
             if not succeeded:

@@ -173,7 +173,6 @@ class LocalReader:
                         self._open(own)
                         continue
                     self.state = state = source[1]()
-                    state.may_be_past = hosting is None
                     return query(state)
                 except Exception as exc:
                     raise_interruption(exc)

@@ -34,7 +34,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._directory import DataDirectory, is_only_restored
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage._memory import MemoryEngine, estimated_bytes
@@ -175,7 +175,9 @@ class Replica:
             start, snapshot = past.sound_start(source, source.starts())
             tail = tail_of(path, start) if path.is_dir() else None
             blocks = tail.read() if tail else ()
-            return replayed(self._machine, path, snapshot, blocks, self._max_bytes), tail
+            application = replayed(self._machine, path, snapshot, blocks, self._max_bytes)
+            application.state.is_past = tail is None or is_only_restored(path)
+            return application, tail
 
 
 class HostReplica(Replica):
@@ -230,7 +232,9 @@ class PastReplica(Replica):
             if found.warning:
                 logger.warning("%s: at %s, %s", path, at, found.warning)
             blocks = found.blocks()
-            return replayed(self._machine, path, found.snapshot, blocks, format=found.format), None
+            application = replayed(self._machine, path, found.snapshot, blocks, format=found.format)
+            application.state.is_past = True
+            return application, None
 
 
 def _finish(work: Coroutine[Any, Any, Any]) -> None:
