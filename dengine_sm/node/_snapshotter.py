@@ -88,7 +88,8 @@ class Snapshotter:
         min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
             size of that snapshot, so that the cost stays in proportion to what is written.
         history: returns what is retained.
-        is_visitor: whether the node keeps all history of a shared log, except in a purge.
+        is_visitor: whether the node keeps all history of a shared log, except in a purge. It
+            publishes the state of a custom machine only on request, since its code may be edited.
     """
 
     def __init__(
@@ -103,7 +104,7 @@ class Snapshotter:
         history: Callable[[], HistorySection],
         is_visitor: bool = False,
     ) -> None:
-        self._is_visitor = is_visitor
+        self.is_visitor = is_visitor
         self.newest: PublishedSnapshot | None = None
         self._before_interim: PublishedSnapshot | None = None
         """The snapshot before the newest, if that is an interim one."""
@@ -425,8 +426,9 @@ class Snapshotter:
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
         index, log = self._manager.applied.index, offered(self._log, SupportsDuties)
         self._work_at_mark_s = self._applier.work_s
-        is_of_another = not waiting and log is not None and log.is_mark_optional(index)
-        if is_of_another or self._writing.locked() or self._obstacle():
+        is_optional = log is not None and log.is_mark_optional(index)
+        is_optional = is_optional or (self.is_visitor and self._manager.versions is not None)
+        if (is_optional and not waiting) or self._writing.locked() or self._obstacle():
             await self.skip_mark()
             settle(waiting, None)
             return
@@ -576,7 +578,7 @@ class Snapshotter:
 
     def _count_published(self, times_ms: Sequence[int]) -> int:
         """Return how many snapshots of a shared log are retained; sizes are estimates."""
-        if self._is_visitor and not self._purges:
+        if self.is_visitor and not self._purges:
             return len(times_ms) + 1
         log = offered(self._shared, SupportsVersions)
         if log is not None and log.is_mark_extra() and not self._purges:

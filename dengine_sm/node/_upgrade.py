@@ -196,6 +196,8 @@ class Upgrade:
             refusal = NotRunningError(f"{cause}; nothing changed")
             self._proposer.fail(refusal, f"the node stopped ({cause})")
             self._applier.fail(refusal)
+        if self._snapshotter.is_visitor:  # its code may be edited
+            return
         try:
             async with self._manager.snapshotting:  # the entry's mark has usually begun one
                 published = await log.newest_published()

@@ -153,6 +153,17 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
     assert service.status().snapshot is None
 
 
+async def test_a_visitor_hands_no_state_to_the_next_version(start, caplog):
+    service = await start("service", wallet(1))
+    visitor = await start("visitor", wallet(1), is_visitor=True)
+    await service.stop()
+    await visitor.propose(b"1")
+
+    await start("service", wallet(2))
+
+    assert "are replayed by 'wallet/2'" in caplog.text
+
+
 async def test_restarts_and_an_upgrade_do_not_shorten_the_history(start):
     witness = await start("witness", wallet(1), is_visitor=True)  # so each stop takes a snapshot
     for _ in range(3):

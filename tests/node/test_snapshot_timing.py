@@ -290,6 +290,20 @@ async def test_only_the_last_host_takes_a_snapshot_at_its_stop(start, machine, i
     assert (saved_by(machine), await published(visitor)) == (["b"], [1])
 
 
+@pytest.mark.parametrize("is_compared", [False, True])
+async def test_a_visitor_saves_only_what_it_has_asked_for(start, machine, is_compared):
+    machine.has_reproducible_snapshots = is_compared
+    host, visitor = await start("a", machine), await start("visitor", machine, is_visitor=True)
+    await host.propose(b"add 1")
+
+    await host.take_snapshot()
+    await visitor.propose(b"add 1")
+
+    assert saved_by(machine) == ["a"]
+    await visitor.take_snapshot()
+    assert "visitor" in saved_by(machine)
+
+
 async def kill(node):
     """Crash, and stay among the members for the store's few seconds."""
     core_of(node).log.store.close = super(Prompt, core_of(node).log.store).close
