@@ -99,8 +99,9 @@ class BlockingBase(BaseConnection):
         """Make this process the service: deploy its code, run its jobs and write the backup.
 
         It serves until the end of `with connection.serve():`. A plain call lasts until the
-        connection closes or the process ends. Calls may nest, and a fork inherits none of them.
-        Watches end when the process begins or stops serving.
+        connection closes, as at the end of an enclosing `with connection:`, or when the process
+        ends. Calls may nest, a fork inherits none of them, and `sandbox` ends them all. Watches end
+        when the process begins or stops serving.
 
         When it returns, the deploy is in effect, with its unique indexes. On a shared log, a new
         version or a dropped field takes effect later, once the older nodes have stopped.

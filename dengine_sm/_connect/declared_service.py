@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Generator
+import inspect
+from collections.abc import Coroutine, Generator
 from functools import cached_property, partial
 from typing import Any, Generic, TypeVar
 
@@ -47,8 +48,12 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
         return self._connection
 
     async def __aexit__(self, *exc_info: object) -> None:
-        end: Callable[[], None] = partial(self._opener.end_serving, self)
-        await asyncio.shield(in_daemon(end, "dengine_sm close"))
+        await asyncio.shield(self._end())
+
+    def _end(self) -> asyncio.Future[None]:
+        if self._start is not None and not self._start.cancel() and not self._start.cancelled():
+            self._start.exception()  # or asyncio logs it
+        return in_daemon(partial(self._opener.end_serving, self), "dengine_sm close")
 
     async def _wait(self) -> None:
         try:
@@ -73,6 +78,8 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
 
     def throw(self, *error: Any) -> Any:
         """Raise an exception in the wait."""
+        if inspect.getcoroutinestate(self._waiting) == inspect.CORO_CREATED:
+            self._end()  # a task that is cancelled before its first step cannot wait for this
         return self._waiting.throw(*error)
 
     def close(self) -> None:

@@ -21,6 +21,8 @@ import math
 import os
 from contextlib import AsyncExitStack
 
+import attrs
+
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.signatures import attribute
@@ -58,6 +60,8 @@ class ElectionLoop:
         self._runner = NodeRunner(hosting, part, self._processes)
         self._is_outdated = False
         """Whether the last host had a higher version, which its start has deployed."""
+        self._is_undeployed = hosting.directory.is_served
+        """Whether this process has called `serve()`, and has yet to start or to follow a node."""
         self._is_closing = False
         self._must_save = False
         """Whether this process has left its last snapshot to workers, and none has taken over."""
@@ -190,10 +194,14 @@ class ElectionLoop:
         self._processes.keeps_node_until_ms = -math.inf
         hosting.unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
         self._is_outdated = machine.deploys_at_start and host.version > machine.version
+        if self._is_undeployed and hosting.own.code.is_edit_of(host):
+            # Other code may have started since the call, and `serve()` has to deploy this one.
+            hosting.own = attrs.evolve(hosting.own, code=hosting.own.code.served())
         hosting.met, action = host, hosting.report(HostMet(host))
         if action is not Action.CHALLENGE:
             hosting.end_preparation()
         if action is Action.FOLLOW:
+            self._is_undeployed = False
             hosting.offer_retention()
             if hosting.forwards_queries:  # a watch, or a query under way, moves here unasked
                 hosting.report(Happened.HOST_ANSWERS)
@@ -268,6 +276,7 @@ class ElectionLoop:
         hosting = self.hosting
         async with AsyncExitStack() as stack:
             node = await self._runner.start(stack, self._waiting_workers)
+            self._is_undeployed = False
             if not hosting.leave.is_set():
                 hosting.node, self.failures.cache_faults = node, 0
                 self._schedule(_CHECK_SOCKETS_MS)

@@ -56,6 +56,12 @@ def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
     return [name for name, one in own.items() if other.get(name, one) != one]
 
 
+def extends(own: Mapping[str, str], other: Mapping[str, str]) -> bool:
+    """Tell whether one code is the other with methods added or overridden."""
+    methods, others = ({*one.get(METHODS, "").split()} for one in (own, other))
+    return methods > others and {*differences(own, other)} <= {METHODS, MAIN[0]}
+
+
 def is_file(defined_at: str) -> bool:
     """Tell whether a class was defined in a file, and not in a notebook's cell or the like."""
     path = Path(defined_at.rpartition(":")[0])

@@ -2,7 +2,8 @@
 
 The directory of a URL is a cache in `dengine-sm-UID/`, under `$DENGINE_SM_CACHE_DIR`, or else under
 `$XDG_CACHE_HOME` or `~/.cache`, or the temporary directory if that is not writable. Its name
-reveals nothing of the URL. A starting node deletes the caches that were not used for 7 days.
+reveals nothing of the URL. Clients share a cache only if they have loaded the same code.
+A starting node deletes the caches that were not used for 7 days.
 """
 
 from __future__ import annotations
@@ -97,6 +98,12 @@ class Directory:
         node = attrs.evolve(config.node, data_dir=self.path.with_name(f"{self.path.name}-visitor"))
         config = attrs.evolve(config, node=node, log=attrs.evolve(config.log, create=False))
         return attrs.evolve(self, config=config, is_visitor=True)
+
+    def for_code(self, digest: str) -> Directory:
+        """Give each code its own visitor, so that no script runs the commands of another."""
+        path = self.path.with_name(self.path.name.replace("-visitor", f"-{digest}-visitor"))
+        node = attrs.evolve(self.config.node, data_dir=path)
+        return attrs.evolve(self, config=attrs.evolve(self.config, node=node))
 
     def as_service(self) -> Directory:
         """Return what a connection uses during `serve()`."""

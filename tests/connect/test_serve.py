@@ -34,6 +34,7 @@ from dengine_sm import (
     task,
 )
 from dengine_sm._base.log_once import warn_once
+from dengine_sm._connect.router import Router
 from dengine_sm._connect.target import resolve
 from dengine_sm.application import SchemaError
 from dengine_sm.config import HistorySection, LogSection, NodeSection, ServerSection
@@ -267,6 +268,65 @@ def test_a_unique_index_holds_for_older_code_when_serve_returns(opened, where):
                 old.execute(Shop.sign_up)
 
 
+def test_serve_deploys_although_older_code_has_started_since_the_connect(opened, tmp_path):
+    new = opened(Unique, tmp_path)
+
+    with opened(Shop, tmp_path).serve() as old, new.serve():
+        old.execute(Shop.sign_up)
+        with pytest.raises(UniqueViolation):
+            old.execute(Shop.sign_up)
+
+
+def test_a_rollback_has_its_unique_index_although_the_newer_code_keeps_the_node(opened, where):
+    class Newer(Machine, strict=True, needs_serve=True, data_name="Shop"):
+        count: int = 0
+        users: Table[int, User]
+        note: str = ""
+        sign_up = command(Plain.sign_up.function)
+
+    with opened(Unique, where).serve():
+        pass
+    with opened(Newer, where).serve() as newer, opened(Unique, where).serve():
+        newer.execute(Newer.sign_up)
+        with pytest.raises(UniqueViolation):
+            newer.execute(Newer.sign_up)
+
+
+def test_host_true_deploys_no_other_index_without_a_command(opened, where):
+    class Indexed(Machine, data_name="Shop"):
+        count: int = 0
+        users: Table[int, User] = table(indexes=["email"])
+
+    with opened(Shop, where).serve():
+        pass
+
+    with opened(Indexed, where, host=True) as notebook:
+        assert notebook.status()["machine"]["pending"]
+
+
+def test_clients_of_one_computer_run_their_own_code(opened, url):  # noqa: F811
+    class Edited(Declared):
+        def apply(self, command):
+            return b"edited"
+
+    with opened(Declared, url).serve():
+        cron, notebook = opened(Declared, url), connect(Edited, url)
+        with notebook:
+            answers = [one.execute(b"echo a") for one in (cron, notebook, cron)]
+
+    assert answers == [b"a", b"edited", b"a"]
+
+
+def test_a_strict_client_is_accepted_beside_a_one_off_fix(opened, url):  # noqa: F811
+    class Fix(Shop):
+        @command
+        def repair(self) -> None:
+            pass
+
+    with opened(Shop, url).serve(), opened(Fix, url).serve():
+        assert opened(Shop, url).execute(Shop.add) == 1
+
+
 def test_host_true_builds_its_unique_index_before_it_opens_on_a_url(opened, url):  # noqa: F811
     class Undeclared(Unique, needs_serve=False):
         pass
@@ -474,14 +534,20 @@ def test_an_async_connection_serves_from_outside_an_event_loop(opened, tmp_path)
     assert asyncio.run(shop.execute(Shop.add)) == 1
 
 
-async def test_a_cancelled_or_failed_async_serve_leaves_a_client(opened, tmp_path):
-    shop = opened(Shop, tmp_path / "data", connect_async)
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_a_cancelled_serve_leaves_a_client(opened, tmp_path, monkeypatch, has_begun):
+    monkeypatch.setattr(Router, "wait_ready", lambda _: asyncio.Event().wait())
+    shop = opened(Shop, tmp_path, connect_async)
     starting = asyncio.create_task(shop.serve())
-    await asyncio.sleep(0)
-    starting.cancel()
-    await until_async(starting.done)
-    assert shop._opener.awaits_serve
+    if has_begun:
+        await asyncio.sleep(0)
 
+    starting.cancel()
+
+    await until_async(lambda: starting.cancelled() and shop._opener.awaits_serve)
+
+
+async def test_a_failed_async_serve_leaves_a_client(opened, tmp_path):
     empty = opened(Shop, tmp_path / "empty", connect_async, create=False)
     with pytest.raises(DEngineError, match="require_data"):
         await empty.serve()

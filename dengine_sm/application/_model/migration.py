@@ -88,6 +88,7 @@ class Outline:
         self.ends_way_back = any(one.kind in ("drop", "version") for one in self.changes)
         self.adds = bool(binding.changes)
         """Whether the version in effect gains a field, a wider type or an index."""
+        self.adds_unique = False
         self.indexes: dict[str, dict[str, bool]] = {}
         """Of each stored table, by the name of its field."""
         self.kept: dict[str, set[str]] = {}
@@ -137,6 +138,7 @@ class Outline:
         self.indexes[name], self.kept[name] = dict(sorted(wanted.items())), set()
         for index, is_unique in self.indexes[name].items():
             self.adds |= index not in had or had[index] < is_unique
+            self.adds_unique |= is_unique and not had.get(index)
             is_stale = is_converted or name in self.rekeyed
             is_stale = is_stale or _sorts_otherwise(old, new, index)
             if index in had and had[index] >= is_unique and not is_stale:
