@@ -402,6 +402,7 @@ def test_a_task_that_runs_at_the_end_can_send_its_command_and_runs_once(opened, 
         threads.submit(lambda: until(lambda: runner._is_finishing) and is_ending.set())
         if ends_by == "a deploy":
             opened(Ticking, where).serve()
+    assert not shop._opener.stays_open()  # the task has not had to open it again
 
     with opened(Shop, where).serve() as later:
         until(lambda: "tasks" not in later.status()["machine"])
