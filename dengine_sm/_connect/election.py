@@ -12,6 +12,8 @@ infer from the commands and queries of other processes is frozen, as in `inferre
   A longer one also takes effect when its process hosts, and no live process has other code.
 - When an older worker takes over, its schedules return, unless a newer live process declares the
   stored ones. Only a newer process edits a schedule that a live process declares.
+- A call of `serve()` takes the node over once, so that its start deploys, unless the host has
+  deployed the same code in that way, or has a higher version or a subclass.
 - A client never claims the node, that is, never asks to host it.
 - A host that is not the service leaves the node to a process that is, or that can become it.
 - A host whose code would answer other processes wrongly gives way to them.
@@ -120,6 +122,8 @@ class HostMet:
     """Another process hosts, and has sent its code."""
 
     code: CodeFingerprint
+    must_deploy: bool = False
+    """Whether a call of `serve()` in this process waits for its deploy."""
 
 
 @attrs.frozen
@@ -197,9 +201,12 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             is_news = other is not None and (known is None or other.is_edit_of(known))
             return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
 
-        case HostMet(host):
+        case HostMet(host, must_deploy):
+            if must_deploy and own.code.is_edit_of(host):  # that may have started since the call
+                own = attrs.evolve(own, code=own.code.served())
             own = attrs.evolve(own, is_superseded=host.supersedes(own.code))
-            if not own.code.supersedes(host):
+            is_needed = must_deploy and own.may_host and not (host.is_served or own.is_superseded)
+            if not (is_needed or own.code.supersedes(host)):
                 return attrs.evolve(own, host=host, failure=None), Action.FOLLOW
             # Code that cannot start interrupts the service only once.
             can_start = own.may_host and own.failure is None

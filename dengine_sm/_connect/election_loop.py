@@ -21,8 +21,6 @@ import math
 import os
 from contextlib import AsyncExitStack
 
-import attrs
-
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.signatures import attribute
@@ -93,7 +91,7 @@ class ElectionLoop:
 
     def close(self) -> None:
         """Make `run` stop the node and return."""
-        self._is_closing = True
+        self._is_closing = self._processes.is_closing = True
         # This process may be in a pause, hosting or standing by: each line ends one of these waits.
         self._rescheduled.set()
         self.hosting.leave.set()
@@ -194,10 +192,7 @@ class ElectionLoop:
         self._processes.keeps_node_until_ms = -math.inf
         hosting.unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
         self._is_outdated = machine.deploys_at_start and host.version > machine.version
-        if self._is_undeployed and hosting.own.code.is_edit_of(host):
-            # Other code may have started since the call, and `serve()` has to deploy this one.
-            hosting.own = attrs.evolve(hosting.own, code=hosting.own.code.served())
-        hosting.met, action = host, hosting.report(HostMet(host))
+        hosting.met, action = host, hosting.report(HostMet(host, self._is_undeployed))
         if action is not Action.CHALLENGE:
             hosting.end_preparation()
         if action is Action.FOLLOW:

@@ -31,7 +31,7 @@ class LiveProcesses:
         self.kept_schedules = self._membership.kept_schedules
         self.declarations = self._membership.declarations
         self.keeps_node_until_ms = -math.inf
-        self.is_serving = hosting.directory.is_served
+        self.is_serving, self.is_closing = hosting.directory.is_served, False
 
     @property
     def process(self) -> Process:

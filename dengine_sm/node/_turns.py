@@ -77,6 +77,13 @@ class Turns:
                     return True
         return False
 
+    async def has_other_host(self) -> bool:
+        """Tell whether another live node serves; a visitor may ask too."""
+        if (log := offered(self._log, SupportsDuties)) is None:
+            return False
+        live, duties = await log.other_nodes(), log.duties().items()
+        return any(name in live and duty.activity != Activity.STOPS for name, duty in duties)
+
     async def leave(self) -> dict[str, bool]:
         """Say that this host stops; tell of each that remains whether it has the same format."""
         if (log := self.log) is None:

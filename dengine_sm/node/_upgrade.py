@@ -196,9 +196,9 @@ class Upgrade:
             refusal = NotRunningError(f"{cause}; nothing changed")
             self._proposer.fail(refusal, f"the node stopped ({cause})")
             self._applier.fail(refusal)
-        if self._snapshotter.is_visitor:  # its code may be edited
-            return
         try:
+            if self._snapshotter.is_visitor and await self._snapshotter.turns.has_other_host():
+                return  # its own code may be edited
             async with self._manager.snapshotting:  # the entry's mark has usually begun one
                 published = await log.newest_published()
             if published is None or published.last_included.index < index:

@@ -66,6 +66,12 @@ C, H, A = Candidate, Happened, Action
 TABLE = {
     "equal code follows":
         (C(RESTARTED), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD}),
+    "equal code challenges once for serve()":
+        (C(RESTARTED), UNREAD, HostMet(OLD, must_deploy=True), A.CHALLENGE, {}),
+    "but not if it cannot host":
+        (C(RESTARTED, may_host=False), UNREAD, HostMet(OLD, True), A.FOLLOW, {"host": OLD}),
+    "and not after its deploy, or three processes could displace each other for ever":
+        (C(RESTARTED.served()), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD}),
     "edited code challenges":
         (C(NEW), UNREAD, HostMet(OLD), A.CHALLENGE, {}),
     "a later version challenges although it was loaded earlier":

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
-from connect.hosts import hosting
+from connect.hosts import election, hosting
 from connect.test_urls import url  # noqa: F401 - a fixture
 from support.polling import until, until_async
 from support.sums import Hundreds, Sum
@@ -21,6 +21,7 @@ from dengine_sm import (
     DEngineError,
     Machine,
     NodeConfig,
+    Rejected,
     Table,
     UniqueViolation,
     after_commit,
@@ -317,14 +318,42 @@ def test_clients_of_one_computer_run_their_own_code(opened, url):  # noqa: F811
     assert answers == [b"a", b"edited", b"a"]
 
 
-def test_a_strict_client_is_accepted_beside_a_one_off_fix(opened, url):  # noqa: F811
-    class Fix(Shop):
+def test_a_strict_client_without_the_overrides_of_the_service_is_rejected(opened, url):  # noqa: F811
+    class Production(Shop):
         @command
-        def repair(self) -> None:
-            pass
+        def add(self) -> int:
+            return 200
 
-    with opened(Shop, url).serve(), opened(Fix, url).serve():
-        assert opened(Shop, url).execute(Shop.add) == 1
+    with opened(Production, url).serve(), pytest.raises(Rejected, match="not the deployed code"):
+        opened(Shop, url).execute(Shop.add)
+
+
+def test_a_serve_that_ends_during_its_check_deploys_nothing(opened, tmp_path):
+    is_checking, may_go_on = threading.Event(), threading.Event()
+
+    class Slow(Shop, version=2):
+        count: float = 0.0
+
+        @staticmethod
+        def convert_count(old: int) -> float:
+            is_checking.set()
+            may_go_on.wait()
+            return float(old)
+
+    with opened(Shop, tmp_path).serve() as old:
+        old.execute(Shop.add)
+    new = opened(Slow, tmp_path)
+    with ThreadPoolExecutor() as threads:
+        serving = threads.submit(new.serve)
+        until(is_checking.is_set)
+        loop = election(new)
+        threads.submit(new.close)
+        until(lambda: loop._is_closing)
+        may_go_on.set()
+
+    assert isinstance(serving.exception(), ClientError)
+    with old.serve():
+        assert old.execute(Shop.add) == 2
 
 
 def test_host_true_builds_its_unique_index_before_it_opens_on_a_url(opened, url):  # noqa: F811

@@ -153,15 +153,20 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
     assert service.status().snapshot is None
 
 
-async def test_a_visitor_hands_no_state_to_the_next_version(start, caplog):
+@pytest.mark.parametrize("has_service", [True, False])
+async def test_a_visitor_hands_its_state_over_only_if_no_service_does(start, caplog, has_service):
     service = await start("service", wallet(1))
     visitor = await start("visitor", wallet(1), is_visitor=True)
-    await service.stop()
+    if not has_service:
+        await service.stop()
     await visitor.propose(b"1")
 
-    await start("service", wallet(2))
+    await start("new", wallet(2))
 
-    assert "are replayed by 'wallet/2'" in caplog.text
+    with pytest.raises(UpgradeRequiredError):
+        await visitor.wait_stopped()
+    assert (core_of(visitor).snapshotter.index == 1) is not has_service
+    assert "are replayed by" not in caplog.text
 
 
 async def test_restarts_and_an_upgrade_do_not_shorten_the_history(start):

@@ -160,11 +160,8 @@ class Role:
 
     def check_command(self, row: bytes | None, command: Code) -> None:
         """Doubt a command of a process that is not the service, unless it has the deployed code."""
-        service, own = self.recorded(row), self.own()
-        # The record may be that of a one-off fix, which extends the service's code.
-        if service.code and not (
-            service.has_code_of(own) or loaded_code.extends(service.code, own.code)
-        ):
+        service = self.recorded(row)
+        if service.code and not service.has_code_of(self.own()):
             doubt(Doubt.UNDEPLOYED_CODE, self._edits(service), code=command)
 
     def _edits(self, service: Service) -> str:
