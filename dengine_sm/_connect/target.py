@@ -13,6 +13,7 @@ import math
 import os
 from collections.abc import Sequence
 from contextlib import closing
+from hashlib import sha256
 from pathlib import Path
 from typing import TypeAlias
 
@@ -101,7 +102,8 @@ class Directory:
 
     def for_code(self, digest: str) -> Directory:
         """Give each code its own visitor, so that no script runs the commands of another."""
-        path = self.path.with_name(self.path.name.replace("-visitor", f"-{digest}-visitor"))
+        mixed = sha256(f"{self.path.name} {digest}".encode()).hexdigest()[:20]
+        path = self.path.with_name(f"cache-{mixed}-visitor")
         node = attrs.evolve(self.config.node, data_dir=path)
         return attrs.evolve(self, config=attrs.evolve(self.config, node=node))
 
