@@ -128,7 +128,7 @@ class SortsTheKeys(Tally):
 
 class ReadsOneByOne(Tally):
     def get_many(self, keys):
-        return [time.sleep(0) or self.get(key) for key in keys]
+        return [time.sleep(0.002) or self.get(key) for key in keys]
 
 
 def subject_of(machine):
