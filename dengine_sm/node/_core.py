@@ -231,7 +231,8 @@ class NodeCore:
                 self._try_start,
                 self.role,
             )
-        await in_thread(self.check_required)
+        if config.node.require_data:
+            await in_thread(self.check_required)
         now_ms = self._clock_source.wall_ms()
         await open_directory(
             self.directory, self.source, self.log, config.node.require_data, now_ms
