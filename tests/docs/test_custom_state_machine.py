@@ -74,6 +74,10 @@ async def apply(store: Any, *commands: bytes | dict[str, Any]) -> list[bytes | N
     return [one.value for one in results]
 
 
+def test_the_page_has_excerpts() -> None:
+    assert EXCERPTS  # or the next test would be skipped
+
+
 @pytest.mark.parametrize("excerpt", EXCERPTS, ids=lambda excerpt: excerpt.partition("\n")[0])
 def test_the_page_quotes_the_plugins(excerpt: str) -> None:
     search = ROOT / "examples/dengine-sm-search/dengine_sm_search.py"
