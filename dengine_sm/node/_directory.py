@@ -7,7 +7,7 @@ MOVED          keeps nodes out; see `_admin/move.py`
 RESTORING/     exists until `[backup] auto_restore` has filled the directory; has its downloads
 STATES         the state directories that a node created; it deletes no others
 .backup        the target of the continuous backup; see `_backup/ownership.py`
-.answer-checksums  for a custom machine; see `_answer_notes.py`
+.answer-checksums  for a custom machine; see `_replayed_answers.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots.py`
@@ -62,7 +62,7 @@ from dengine_sm.files import (
     write_file,
 )
 from dengine_sm.log._embedded import is_unfinished, segment_paths
-from dengine_sm.node._answer_notes import ANSWERS
+from dengine_sm.node._replayed_answers import ANSWERS
 from dengine_sm.snapshots import SnapshotStore, unknown_version
 from dengine_sm.storage._descriptors import sync_state
 from dengine_sm.storage._identity import IDENTITY_FILE as _STATE_ID

@@ -39,7 +39,6 @@ from dengine_sm.log._optional import SupportsConversion
 from dengine_sm.log._version_entries import reserved_in
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
-from dengine_sm.node._answer_notes import AnswerNotes
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import locate, report_failed_command
 from dengine_sm.node._formats import EarlierDirectory
@@ -50,6 +49,7 @@ from dengine_sm.node._rebuild import (
     version_after,
     versions_of,
 )
+from dengine_sm.node._replayed_answers import AnswerNotes
 from dengine_sm.node._role import HeadStart
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._start_checks import refuse_ahead

@@ -49,8 +49,8 @@ from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._rebuild import fetch_snapshot
+from dengine_sm.node._snapshot_turns import Turns
 from dengine_sm.node._trial_install import Trials
-from dengine_sm.node._turns import Turns
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, describe
 from dengine_sm.storage._machine import damage_in
 

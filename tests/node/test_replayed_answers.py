@@ -30,9 +30,9 @@ from dengine_sm.config import NodeSection
 from dengine_sm.entries import EntryBlock
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node import _answer_notes
-from dengine_sm.node._answer_notes import ANSWERS, AnswerNotes
+from dengine_sm.node import _replayed_answers
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._replayed_answers import ANSWERS, AnswerNotes
 from dengine_sm.server._monitoring import Monitoring
 
 
@@ -89,7 +89,7 @@ def warnings(caplog):
 
 
 def noted(data_dir):
-    slots = _answer_notes._NOTE.iter_unpack((data_dir / ANSWERS).read_bytes()[16:])
+    slots = _replayed_answers._NOTE.iter_unpack((data_dir / ANSWERS).read_bytes()[16:])
     return [index for index, _, _ in slots if index]
 
 
@@ -329,7 +329,7 @@ def test_a_damaged_or_cut_file_reports_nothing(tmp_path):
 
 @pytest.mark.slow
 def test_the_file_is_bounded_and_a_longer_replay_reaches_its_notes(tmp_path):
-    values = [b"a"] * (_answer_notes._SLOTS + 2000)
+    values = [b"a"] * (_replayed_answers._SLOTS + 2000)
     run(tmp_path, values, size=999, is_current=True)
     values[-1] = b"b"
 

@@ -44,7 +44,11 @@ class Prompt(Unsynced):
 
 @pytest.fixture(autouse=True)
 def _short_polls(monkeypatch):
-    for name in ("node._snapshotter._POLL_S", "node._turns._POLL_S", "log._membership._BEAT_S"):
+    for name in (
+        "node._snapshotter._POLL_S",
+        "node._snapshot_turns._POLL_S",
+        "log._membership._BEAT_S",
+    ):
         monkeypatch.setattr(f"dengine_sm.{name}", 0.02)
 
 
@@ -258,7 +262,7 @@ async def test_a_silent_host_keeps_its_turn_only_for_a_while(start, machine, mon
     index = await work(other)
     await until_async(lambda: core_of(other).snapshotter.turns._silent_s.get(name, 0) > 0.05)
     assert saved_by(machine) == []
-    monkeypatch.setattr("dengine_sm.node._turns._SILENCE_S", 0)
+    monkeypatch.setattr("dengine_sm.node._snapshot_turns._SILENCE_S", 0)
 
     await settled(other, index)
 
