@@ -10,9 +10,9 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TypeVar
 
-from dengine_sm._backup.keeper import Keeper, OutdatedError
 from dengine_sm._backup.protocols import BackupClock, ShippedNode
 from dengine_sm._backup.rounds import RETRY_S, Abandoned, Rounds
+from dengine_sm._backup.snapshots_and_checks import Keeper, OutdatedError
 from dengine_sm._backup.writer import BranchWriter, OtherWriterError
 from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.errors import StorageError

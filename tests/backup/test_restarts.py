@@ -11,11 +11,11 @@ from backup.clock import virtual_clocks
 from backup.stepped import Backup, Killed, MemoryTarget, Watched, restore, state_of
 
 from dengine_sm import NodeBuilder, NodeConfig
-from dengine_sm._backup import keeper, layout
+from dengine_sm._backup import layout, snapshots_and_checks
 from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.keeper import SNAPSHOT_AGE_S
 from dengine_sm._backup.reader import InContinuousBackup
 from dengine_sm._backup.schedule import BRIEF_CLOSE_S, CHECK_S, CLOSE_S, Schedule
+from dengine_sm._backup.snapshots_and_checks import SNAPSHOT_AGE_S
 from dengine_sm._backup.takeover import Takeover
 from dengine_sm.backup import ObjectMissingError
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
@@ -79,7 +79,7 @@ def lives(tmp_path):
 async def test_the_requests_of_a_life_do_not_follow_the_earlier_lives(
     lives, writes, history, monkeypatch
 ):
-    monkeypatch.setattr(keeper, "_MOST_BRANCHES", 8)
+    monkeypatch.setattr(snapshots_and_checks, "_MOST_BRANCHES", 8)
     lives.history, records = history, []
     await lives.live(1)
     for _ in range(40):
@@ -219,7 +219,7 @@ async def test_a_stop_waits_for_an_overdue_snapshot_or_logs_an_error(
     with virtual_clocks() as clocks:
         async with node() as first:
             await first.propose(encode_command(Put(b"key", b"value")))
-        monkeypatch.setattr(keeper, "SNAPSHOT_AGE_S", -3600)
+        monkeypatch.setattr(snapshots_and_checks, "SNAPSHOT_AGE_S", -3600)
         monkeypatch.setattr(DirectoryTarget, "create", slowly)
         close = Schedule.close
         monkeypatch.setattr(Schedule, "close", lambda self: (close(self), stopping.set()))
