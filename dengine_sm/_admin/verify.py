@@ -14,7 +14,7 @@ from dengine_sm._admin.recover import scratch_for
 from dengine_sm._backup.reader import DAMAGE, InContinuousBackup, despite_expiry, in_target
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import check_known
-from dengine_sm._base.places import raised_at
+from dengine_sm._base.source_lines import raised_at
 from dengine_sm._history.archive import check_archive, unpack_backup
 from dengine_sm._history.source import LogPosition
 from dengine_sm._loader.source import MachineSource

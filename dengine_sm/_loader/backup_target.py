@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 from dengine_sm._base.password_masking import without_secrets
-from dengine_sm._base.places import defined_at
 from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
+from dengine_sm._base.source_lines import defined_at
 from dengine_sm._loader.discovery import find_by_scheme
 from dengine_sm._loader.hooks import BackupBackend
 from dengine_sm.backup import BackupTarget

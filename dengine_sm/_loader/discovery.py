@@ -23,7 +23,7 @@ from dengine_sm._base.installation import (
     installed_entry_points,
     metadata_path,
 )
-from dengine_sm._base.places import raised_at
+from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.version import VERSION
 from dengine_sm._loader import hooks
 from dengine_sm._loader.hooks import GROUP, Backend, BackupBackend, CliCommand, LogBackend

@@ -8,8 +8,8 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._base.places import raised_at
 from dengine_sm._base.signatures import attribute
+from dengine_sm._base.source_lines import raised_at
 from dengine_sm._loader.capabilities import engine_of
 from dengine_sm._loader.discovery import find, installed_spelling
 from dengine_sm._loader.hooks import Backend, LogBackend

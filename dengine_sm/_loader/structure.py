@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from dengine_sm._base.places import defined_at
 from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
+from dengine_sm._base.source_lines import defined_at
 from dengine_sm._loader.capabilities import check_capabilities
 from dengine_sm.contract import StateMachine
 from dengine_sm.errors import ContractViolationError

@@ -16,9 +16,9 @@ from typing import Any
 from dengine_sm._base.frames import current_frames
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_thread import run_in_new_loop
-from dengine_sm._base.places import defined_at, raised_at, running_at
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute
+from dengine_sm._base.source_lines import defined_at, raised_at, running_at
 from dengine_sm._base.threads import awaited
 from dengine_sm._loader.capabilities import length_of
 from dengine_sm._loader.source import format_of, install_into

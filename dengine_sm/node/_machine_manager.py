@@ -15,9 +15,9 @@ import attrs
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import as_custom, as_declared, check_readable, is_older
 from dengine_sm._base.library_errors import is_error
-from dengine_sm._base.places import defined_at, raised_at
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
+from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import Capabilities, Renewals, engine_of
 from dengine_sm._loader.source import MachineSource as MachineSource  # 0.4.0's plugins import it

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from dengine_sm._base.format_names import as_declared, check_readable
-from dengine_sm._base.places import raised_at
 from dengine_sm._base.signatures import attribute, offered
+from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm._loader.source import MachineSource, format_of, formats_of, install_into
