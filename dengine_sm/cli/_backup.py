@@ -18,9 +18,9 @@ from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, run_async
-from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._history_options import moment_option
-from dengine_sm.cli._loading import import_machine, machine_of_copy
+from dengine_sm.cli._import_class import import_machine, machine_of_copy
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import open_with_progress, print_json, print_result, progress_bar
 from dengine_sm.cli._target import (
     ARGUMENT,
@@ -70,7 +70,7 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool) -> None:
 
 def fetch_backup(file: Path, machine: str | None, ask: Ask) -> None:
     """Write a backup of the target. Only a node can read the log of any plugin or release."""
-    from dengine_sm.cli._visit import running_node
+    from dengine_sm.cli._node_or_offline import running_node
 
     target = ask.target
     if target.kind in (Kind.DIRECTORY, Kind.CONFIG) and not running_node(target):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask, node_options, visitor_option
+from dengine_sm.cli._node_client import Ask, node_options, visitor_option
 from dengine_sm.cli._output import json_fields, print_json
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.cli._terminal import terminal_of

@@ -16,7 +16,7 @@ from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, example, main, run_async
 from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
-from dengine_sm.cli._loading import machine_of_stopped
+from dengine_sm.cli._import_class import machine_of_stopped
 from dengine_sm.cli._output import open_with_progress, print_json, print_result
 from dengine_sm.cli._target import Target, config_option, json_option, machine_option, target_option
 from dengine_sm.cli._types import LocationText, UserPath, as_typed

@@ -24,9 +24,9 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.target import socket_of
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
+from dengine_sm.cli._node_or_offline import node_for, running_node, without_visitor
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Target, Use, json_option, machine_option, target_option
-from dengine_sm.cli._visit import node_for, running_node, without_visitor
 from dengine_sm.config import is_loopback
 from dengine_sm.errors import ConfigError, DEngineError, ServerError
 

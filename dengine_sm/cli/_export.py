@@ -12,8 +12,8 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
+from dengine_sm.cli._node_client import Ask
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import json_option
 from dengine_sm.cli._types import OutputFile, as_typed, replacing

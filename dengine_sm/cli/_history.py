@@ -18,8 +18,8 @@ from dengine_sm._base.json_text import dumps
 from dengine_sm._base.password_masking import masked_command, masked_urls
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
+from dengine_sm.cli._node_client import Ask
 from dengine_sm.cli._output import print_json, progress_display
 from dengine_sm.cli._target import json_option
 from dengine_sm.cli._terminal import terminal_of

@@ -17,7 +17,7 @@ from dengine_sm._history import wire
 from dengine_sm._history.open import open_source
 from dengine_sm._history.source import LogRange, Source, range_of
 from dengine_sm._locations.parsing import Kind
-from dengine_sm.cli._ask import Ask, node_options
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in
 from dengine_sm.cli._target import Target, Use

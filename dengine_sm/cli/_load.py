@@ -34,11 +34,11 @@ from dengine_sm._base.structuring import structure
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._backup import write_backup
 from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
-from dengine_sm.cli._loading import import_machine
+from dengine_sm.cli._import_class import import_machine
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import (
     json_fields,
     open_with_progress,

@@ -11,7 +11,7 @@ from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._backup import _write_stopped
 from dengine_sm.cli._cluster import unpack_backup
-from dengine_sm.cli._loading import machine_of_copy
+from dengine_sm.cli._import_class import machine_of_copy
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import ARGUMENT, Target, json_option, machine_option, target_option
 from dengine_sm.cli._types import LocationText

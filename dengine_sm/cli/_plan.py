@@ -16,10 +16,10 @@ from dengine_sm._connect.target import Directory, history_in
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._backup import fetch_backup
 from dengine_sm.cli._history_options import read_range
-from dengine_sm.cli._loading import import_machine
+from dengine_sm.cli._import_class import import_machine
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_result, progress_bar, progress_display
 from dengine_sm.cli._target import (
     ARGUMENT,

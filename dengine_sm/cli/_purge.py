@@ -7,7 +7,7 @@ from click.core import ParameterSource
 
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask, node_options, visitor_option
+from dengine_sm.cli._node_client import Ask, node_options, visitor_option
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Use, json_option
 

@@ -7,7 +7,7 @@ import os
 import click
 
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask, node_options
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import answer_no, json_fields, print_json, print_result
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.cli._types import Seconds, parse_lease

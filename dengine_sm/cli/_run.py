@@ -21,7 +21,7 @@ from dengine_sm._base import inputs
 from dengine_sm._base.platform import raise_descriptor_limit
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
-from dengine_sm.cli._loading import import_machine, machine_of_stopped
+from dengine_sm.cli._import_class import import_machine, machine_of_stopped
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._running import noting_address
 from dengine_sm.cli._systemd_and_logging import (

@@ -6,7 +6,7 @@ import attrs
 
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask, node_options, visitor_option
+from dengine_sm.cli._node_client import Ask, node_options, visitor_option
 from dengine_sm.cli._output import print_flat
 from dengine_sm.cli._target import Use, json_option
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
-from dengine_sm.cli._ask import Ask, node_options
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_flat
 from dengine_sm.cli._target import Use, json_option
 
@@ -38,20 +38,22 @@ def status(ask: Ask, as_json: bool) -> None:
 
 
 def _status(ask: Ask) -> dict[str, Any]:
-    from dengine_sm.cli import _visit
-    from dengine_sm.cli._loading import MissingCodeError
+    from dengine_sm.cli import _node_or_offline
+    from dengine_sm.cli._import_class import MissingCodeError
 
     try:
         found = ask(lambda client: client.status(), lambda data: data.status())
     except MissingCodeError as exc:
-        return _visit.describe(ask.target, exc.format)
+        return _node_or_offline.describe(ask.target, exc.format)
     if found["machine"]:
-        found["machine"] = _visit.with_starting_nodes(found["machine"], ask.target)
+        found["machine"] = _node_or_offline.with_starting_nodes(found["machine"], ask.target)
     if ask.has_read_copy:
-        return _visit.of_copy(found, ask.target.data())
+        return _node_or_offline.of_copy(found, ask.target.data())
     if ask.has_started_node:  # it has read the log only from the newest snapshot on
-        found["shared_log"] = _visit.describe(ask.target, "")["shared_log"] | found["shared_log"]
-    return _visit.without_visitor(found)
+        found["shared_log"] = (
+            _node_or_offline.describe(ask.target, "")["shared_log"] | found["shared_log"]
+        )
+    return _node_or_offline.without_visitor(found)
 
 
 def _progress_line(check: dict[str, Any]) -> str:

@@ -11,7 +11,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm.cli._app import command, main
-from dengine_sm.cli._ask import Ask, node_options
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.contract import ApplyResult

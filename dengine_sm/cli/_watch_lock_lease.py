@@ -16,7 +16,7 @@ from dengine_sm._base.platform import adopt_orphans, signal_at_parent_death
 from dengine_sm._base.retries import Backoff
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, main
-from dengine_sm.cli._ask import Ask, node_options
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import answer_no, json_fields, print_result
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.cli._types import Seconds, WholeSeconds, parse_lease

@@ -370,7 +370,7 @@ def test_a_writing_command_waits_for_the_lock_until_its_timeout(monkeypatch):
     async def release(_):
         lock.release()
 
-    monkeypatch.setattr("dengine_sm.cli._visit.Backoff.pause", release)
+    monkeypatch.setattr("dengine_sm.cli._node_or_offline.Backoff.pause", release)
     cli(*words, "--timeout", "1h")
 
 

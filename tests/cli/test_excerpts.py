@@ -37,7 +37,7 @@ from dengine_sm._history.shared_log import OnServers
 from dengine_sm._history.source import InDirectory, range_of
 from dengine_sm.application import pending_tasks
 from dengine_sm.application._hosted.admin import excerpts, inspection, past_rows
-from dengine_sm.cli import _visit
+from dengine_sm.cli import _node_or_offline
 from dengine_sm.contract import LogId
 from dengine_sm.log._embedded import reader
 
@@ -190,7 +190,7 @@ def forbidding(*places):
         yield
 
 
-WHOLE_STATE = (_visit, "visiting"), (past_rows, "rows_at")
+WHOLE_STATE = (_node_or_offline, "visiting"), (past_rows, "rows_at")
 
 
 def output_of(words, where):

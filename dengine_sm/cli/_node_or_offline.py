@@ -35,7 +35,7 @@ from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, range_of
 from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind, Location
-from dengine_sm.cli._loading import MissingCodeError, import_machine, machine_of_stopped
+from dengine_sm.cli._import_class import MissingCodeError, import_machine, machine_of_stopped
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in, hosted_address, is_in_use
 from dengine_sm.cli._target import Target, Use

@@ -63,7 +63,7 @@ class Ask:
     async def _visit(self, call: Callable[[Client], Awaitable[T]], question: Question | None) -> T:
         if self.target.kind is Kind.SERVERS:
             return await self._talk(call, self.target.location.text)
-        from dengine_sm.cli._visit import node_for
+        from dengine_sm.cli._node_or_offline import node_for
 
         node = node_for(
             self.target, self.use, self.machine, self.runs_code, self.timeout_s, question
