@@ -27,8 +27,8 @@ from dengine_sm._base.signatures import attribute
 from dengine_sm._connect.election import Action, Failed, Happened, HostMet, SuccessorAnnounced
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.host_part import HostPart
 from dengine_sm._connect.inferred_service import warn_of_replacing
+from dengine_sm._connect.machine_for_election import HostPart
 from dengine_sm._connect.peers import receive, send
 from dengine_sm._connect.processes import LiveProcesses
 from dengine_sm._connect.serving import NodeRunner

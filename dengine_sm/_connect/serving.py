@@ -16,7 +16,7 @@ from dengine_sm._connect.command_socket import MOST_BYTES
 from dengine_sm._connect.election import Happened
 from dengine_sm._connect.fingerprint import CodeFingerprint
 from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.host_part import HostPart
+from dengine_sm._connect.machine_for_election import HostPart
 from dengine_sm._connect.processes import LiveProcesses
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.start_failures import not_deployed

@@ -8,8 +8,8 @@ import attrs
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.fingerprint import Description
-from dengine_sm._connect.hosted import Settings
 from dengine_sm._connect.loaded_code import program_names
+from dengine_sm._connect.machine_for_connect import Settings
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
