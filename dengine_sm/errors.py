@@ -204,7 +204,8 @@ class CommitLogError(DEngineError):
 class ProposalOutcomeUnknown(DEngineError):  # noqa: N818 - names an outcome, not a failure
     """The command may or may not be committed; it was not acknowledged.
 
-    This is not a `CommitLogError`, after which a retry is safe.
+    This is not a `CommitLogError`, after which a retry is safe. The command can still commit after
+    a later read, so retry it only in a session, or with an idempotency key or a request id.
     """
 
 
