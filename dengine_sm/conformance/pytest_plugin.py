@@ -174,6 +174,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         "To test them, give valid arguments in MachineTests.strategies.",
     )
     section(
+        "warnings of checks",
+        [
+            f"{tests}: {clause}: warning: {one['what']}; {one['remedy']}"
+            for tests, clause, one in reported("warning")
+        ],
+    )
+    section(
         "parts of checks that were not tested",
         [
             f"{tests}: {clause}: {part['what']}; to test it, {part['remedy']}"

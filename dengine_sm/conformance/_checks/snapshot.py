@@ -98,7 +98,8 @@ class SnapshotChecks:
         - the upgraded state differs from the replay in a part of an answer that the earlier version
           has shown too;
         - the replay rejects a command that was accepted, and so loses what the snapshot keeps;
-        - a result changes although `same_commands_as` lists the format.
+        - a result changes although `same_commands_as` lists the format, with either `Entry.format`.
+          A command that only the earlier version rejects gets a warning, and is left out.
 
         Answers are split into the fields of JSON or CBOR, or into lines and words. An old part
         corresponds to a new one if they map one to one over all histories, so names, order and

@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ Create = Callable[[Path], StateMachine]
 _REPLAYED, _INSTALLED, _OPENED = "a replay of its log", "its snapshot", "its state on disk"
 _GIVE = "give its class or a snapshot of it in earlier_versions, or with --earlier"
 _FAR_MS = 1 << 42
+_MOST_NAMED = 5
 
 
 def check_readable_formats(trial: Trial) -> None:
@@ -124,11 +126,17 @@ class _Sample:
 
 def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
     accepted: set[bytes] = set()
+    added: set[bytes] = set()
     histories = []
     for _ in range(trial.if_fast(trial.effort(100, 400, 4000))):
         chunks = trial.mixed(*trial.rng.choices((1, 4, 16), k=trial.rng.choice((1, 2, 4, 8))))
-        histories.append(chunks := _accepted_part(trial, earlier, format, chunks))
-        accepted.update(command for chunk in chunks for command, _ in chunk)
+        known = _accepted_part(trial, earlier, format, chunks)
+        accepted.update(command for chunk in known for command, _ in chunk)
+        if _has_same_commands(trial, format):
+            known = _without_added(trial, earlier, format, chunks, added)
+        histories.append(known)
+        trial.discard()
+    _warn_of_added(trial, format, added)
     samples: list[_Sample] = []
     # The shortest first, so that the first finding is a short one.
     for chunks in sorted(filter(None, histories), key=lambda one: sum(map(len, one))):
@@ -148,13 +156,66 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
 
 def _accepted_part(trial: Trial, earlier: Create, format: str, chunks: Chunks) -> Chunks:
     """Leave out what the earlier version rejects, since the new one may have more commands."""
-    if _has_same_commands(trial, format):
-        return chunks
     entries = [entry for chunk in chunks for entry in chunk]
     with Case(trial, [entries]) as case, closing(_open(case, earlier)) as old:
         results = old.apply(_logged(case, format))
         return [[entry] for entry, one in zip(entries, results, strict=True) if one.succeeded]
     return []  # the earlier version has raised, which is no fault of this one
+
+
+def _without_added(
+    trial: Trial, earlier: Create, format: str, chunks: Chunks, added: set[bytes]
+) -> Chunks:
+    """Empty the entries that only the earlier version rejects, and note commands in `added`.
+
+    The states differ after such an entry, so both versions run the history again without it. Any
+    other difference stays in the history, as does an exception, for `_sample` to report.
+    """
+    while indexes := _newly_accepted(trial, earlier, format, chunks):
+        added.add(next(iter(indexes.values())))  # the others may only be its consequences
+        index = count(1)
+        chunks = [
+            [(b"" if next(index) in indexes else command, wait_ms) for command, wait_ms in chunk]
+            for chunk in chunks
+        ]
+    return chunks
+
+
+def _newly_accepted(trial: Trial, earlier: Create, format: str, chunks: Chunks) -> dict[int, bytes]:
+    """Return what only the new version accepts, by index, unless another result differs first."""
+    with Case(trial, chunks) as case:
+        log = _logged(case, format)
+        with closing(_open(case, earlier)) as old:
+            before = _without_reasons(old.apply(log))
+        after = _without_reasons(case.open().apply(log))
+        changed = [at for at, one in enumerate(before) if one != after[at]]
+        new = [at for at in changed if log[at].data and after[at].succeeded > before[at].succeeded]
+        if new and new[0] == changed[0] and _accepts_in_old_state(case, earlier, format, new[0]):
+            return {log[at].index: log[at].data for at in new}
+    return {}
+
+
+def _accepts_in_old_state(case: Case, earlier: Create, format: str, at: int) -> bool:
+    """Tell a new command from an old one that succeeds because earlier ones had other effects."""
+    new = case.open()
+    if at:
+        with closing(_open(case, earlier)) as old:
+            old.apply(_logged(case, format, stop=at))
+            new.install(*case.snapshot(old))
+    return new.apply(_logged(case, format, at, at + 1))[0].succeeded
+
+
+def _warn_of_added(trial: Trial, format: str, added: set[bytes]) -> None:
+    for kind in trial.kinds:
+        if commands := sorted(added.intersection(kind), key=lambda one: (len(one), one)):
+            names = ", ".join(map(trial.describe, commands[:_MOST_NAMED]))
+            if len(commands) > _MOST_NAMED:
+                names += f" and {len(commands) - _MOST_NAMED} more"
+            trial.warn(
+                f"only {format!r} rejects {names}, although same_commands_as lists it",
+                "send such a command only once no host runs that version, which would lose it. "
+                "If callers send it already, a rule has changed: remove same_commands_as",
+            )
 
 
 def _has_same_commands(trial: Trial, format: str) -> bool:
@@ -167,8 +228,8 @@ def _open(case: Case, earlier: Create, directory: Path | None = None) -> Driver:
     return old
 
 
-def _logged(case: Case, format: str) -> EntryBlock:
-    chunk = EntryBlock.of(case.log)
+def _logged(case: Case, format: str, start: int = 0, stop: int | None = None) -> EntryBlock:
+    chunk = EntryBlock.of(case.log[start:stop])
     chunk.format = format
     return chunk
 
@@ -186,12 +247,16 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
             due = _answers(trial, old, last, later)
     except Exception:  # no fault of the new version
         return []
-    history = [f"{format!r} applies {case.describe(entry.data)}" for entry in log]
+    history = [f"{format!r} applies {case.describe(entry.data)}" for entry in log if entry.data]
     case.history = [*history]
     again = (replayed := case.open(name=_REPLAYED)).apply(log)
     if _has_same_commands(trial, format):
         what = f"result of an entry, although same_commands_as lists {format!r}"
         case.expect_same_results(what, log, *map(_without_reasons, (results, again)))
+        # Without a version entry, hosts may see either format in the same entry.
+        own = getattr(trial.unstarted, "snapshot_format", "")
+        as_own = case.open(name=f"with Entry.format {own!r}").apply(_logged(case, own))
+        case.expect_same_results(what, log, *map(_without_reasons, (results, as_own)))
     new = {_REPLAYED: _answers(trial, replayed, last, later)}
     case.history = [*history]
     (installed := case.open()).install(metadata, directory)

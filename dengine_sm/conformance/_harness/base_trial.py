@@ -59,6 +59,10 @@ class BaseTrial:
         if part not in self.properties:
             self.properties.append(part)
 
+    def warn(self, what: str, remedy: str) -> None:
+        """Report something that is safe only if the author follows the remedy; it is no failure."""
+        self.properties.append(("warning", {"what": what, "remedy": remedy}))
+
     def report_to(self, request: pytest.FixtureRequest, clause: str, plugin: Sequence[str]) -> None:
         """Attach the results to a test, with the command that runs this test again.
 
