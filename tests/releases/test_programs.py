@@ -15,6 +15,7 @@ IMPORTED = PROGRAMS, PROGRAMS.with_name("data"), PROGRAMS.parents[1]
 NAMES = sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
 COSTLY = {f"117e0d6/{name}.py" for name in ("backups", "commands_by_url", "monitoring", "moves")}
 COSTLY |= {"f783c63/backup_target.py"}  # the target of 0.4.0 runs the same kit
+COSTLY |= {f"637d940/{name}.py" for name in ("handover", "kit_earlier", "kit_upgrades")}
 
 
 @pytest.mark.slow

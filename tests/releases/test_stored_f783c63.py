@@ -33,7 +33,13 @@ OTHERS = [
     "strict-rocksdb-stopped",
 ]
 SHARED = ["simple-nats", "simple-postgres", "strict-file-postgres"]
-VARIANTS = {"simple-stopped", "simple-postgres", "disk-stopped", "strict-file-backup"}
+VARIANTS = {
+    "simple-stopped",
+    "simple-nats",
+    "simple-postgres",
+    "disk-stopped",
+    "strict-file-backup",
+}
 """Other cases have the same formats."""
 
 

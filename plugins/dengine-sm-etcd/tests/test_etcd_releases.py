@@ -1,6 +1,6 @@
 """A log that a release stored on etcd opens whole, also on a node that has no files.
 
-`tests/releases/data/write_RELEASE.py` of the core wrote the logs. `etcd.json` lists their keys
+The scripts in `tests/releases/data/` describe the logs. `etcd.json` lists their keys
 without a lease, in the order of their last writes: key, version, and the value in base64.
 """
 
@@ -51,7 +51,12 @@ def test_a_log_of_601bf51_opens_whole(case, tmp_path, tmp_path_factory, monkeypa
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("release", "case"), [("117e0d6", "sessions-memory-etcd"), ("f783c63", "simple-etcd")]
+    ("release", "case"),
+    [
+        ("117e0d6", "sessions-memory-etcd"),
+        pytest.param("f783c63", "simple-etcd", marks=pytest.mark.exhaustive),
+        ("637d940", "plain-etcd"),
+    ],
 )
 def test_a_log_that_was_written_by_url_opens_whole(
     release, case, tmp_path, tmp_path_factory, monkeypatch

@@ -1,4 +1,4 @@
-"""Release 0.5.0 continues what this tree has written, after a rollback or beside a new node."""
+"""A release continues what this tree has written, after a rollback or beside a new node."""
 
 import importlib
 import json
@@ -7,6 +7,7 @@ import pytest
 from releases.processes import Release
 from releases.readers import DATA
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.variants import usually
 
 from dengine_sm import connect
 
@@ -28,9 +29,9 @@ with connect(Library, where) as library, connect(Words, directory) as words:
 """
 
 
-@pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    return Release.from_history(tmp_path_factory.mktemp("release"), "f783c63")
+@pytest.fixture(scope="module", params=usually(["f783c63", "637d940"], "637d940"))
+def old(request, tmp_path_factory):
+    return Release.from_history(tmp_path_factory.mktemp("release"), request.param)
 
 
 def output_of(release, *arguments):
