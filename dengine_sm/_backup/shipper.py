@@ -33,13 +33,11 @@ from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import enforce, survey
 from dengine_sm._base import inputs
 from dengine_sm._base.password_masking import HIDDEN, masked
-from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_daemon, in_thread
 from dengine_sm.backup import BackupTarget
 from dengine_sm.config import BackupSection, NodeConfig
 from dengine_sm.errors import ConfigError, DataLossError, StorageError
 from dengine_sm.files import make_directory, storage_errors
-from dengine_sm.log.contract import CommitLog, SupportsSegments
 
 T = TypeVar("T")
 
@@ -63,12 +61,6 @@ class BackupStatus:
     """How many entries would be lost with the disk, at most: those after `shipped_index`."""
     error: str | None
     """Why the backup makes no progress."""
-
-
-def is_embedded(log: CommitLog, data_dir: Path) -> bool:
-    """Tell whether a log keeps its entries in the files of a data directory."""
-    files = offered(log, SupportsSegments)
-    return not log.is_shared and files is not None and files.segment_directory == data_dir / "log"
 
 
 def checked_target(config: NodeConfig, has_own_log: bool) -> str:
@@ -121,13 +113,13 @@ class Shipper:
     async def open(self) -> None:
         """Find the target, and refuse a start that would lose data; precedes the log's opening.
 
+        The node calls it only if the log is in the data directory.
+
         Raises:
             DataLossError: the directory is empty, but the backup has data or is out of reach.
             ConfigError: the target is new to the directory, and belongs to another one.
         """
         path, where = self._node.data_dir, self._section.target
-        if not is_embedded(self._node.log, path):
-            return
         old = await in_thread(read_note, path)
         if self._section.is_off:
             if old.target:

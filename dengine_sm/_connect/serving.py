@@ -11,7 +11,6 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._base.signatures import offered
 from dengine_sm._connect.command_socket import MOST_BYTES
 from dengine_sm._connect.election import Happened
 from dengine_sm._connect.fingerprint import CodeFingerprint
@@ -26,7 +25,6 @@ from dengine_sm.config import ServerSection
 from dengine_sm.errors import DataLossError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
-from dengine_sm.log._optional import SupportsStoredRetention
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._internal import build_as, core_of
@@ -177,7 +175,7 @@ class NodeRunner:
         directory.socket.parent.chmod(0o700)
         membership.enter()
         membership.count()  # removes the files of dead processes
-        log = offered(core_of(node).log, SupportsStoredRetention)
+        log = core_of(node).log_abilities.stored_retention
         if log is not None and is_cache(node.config):
             await stack.enter_async_context(SharedRetention(directory, log))
         # The node holds the lock now, so any socket file is that of a dead host.

@@ -12,16 +12,15 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._base.clock import LogClock, SystemClock
-from dengine_sm._base.signatures import offered
 from dengine_sm._history.source import NoHistoryError
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, CorruptionError, SnapshotError
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._header import Found, check_place, find_header, place_of
 from dengine_sm.log._local_metadata import LocalMetadata, readable
-from dengine_sm.log._optional import SupportsIdentity, SupportsLogStore
 from dengine_sm.log._records import (
     SEAL,
     Header,
@@ -50,8 +49,8 @@ def on_servers(
 ) -> Iterator[OnServers]:
     """Yield the configured shared log; not in a running event loop."""
     directory = config.node.data_dir
-    log, _ = unopened_log(config, directory / "log")
-    shared = offered(log, SupportsLogStore)
+    abilities = LogAbilities(unopened_log(config, directory / "log")[0])
+    shared = abilities.log_store
     if shared is None or not shared.has_log_store:
         raise NoHistoryError(f"the log {config.log.engine!r} is no SharedLog, so it has no history")
     identity, format = "", ""
@@ -64,7 +63,7 @@ def on_servers(
         try:
             # Without an identity, a store would create a log that is missing.
             if not (identity or may_create):
-                asked = offered(log, SupportsIdentity)
+                asked = abilities.identity
                 if not (
                     identity := loop.run_until_complete(asked.find_identity()) if asked else ""
                 ):

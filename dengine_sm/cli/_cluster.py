@@ -11,7 +11,6 @@ from typing import Any
 import attrs
 import click
 
-from dengine_sm._base.signatures import offered
 from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, example, main, run_async
@@ -23,8 +22,8 @@ from dengine_sm.cli._types import LocationText, UserPath, as_typed
 from dengine_sm.config import LogSection, NodeConfig
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._embedded import check_log, segment_paths
-from dengine_sm.log._optional import SupportsSeeding
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import reached_in, stored_by
 from dengine_sm.node._formats import is_first_release, stored_formats
@@ -216,7 +215,7 @@ def seed(
     with tempfile.TemporaryDirectory(prefix="dengine-sm-") as name:
         work, engine = Path(name), config.log.engine
         log, options = unopened_log(config, work / "log")
-        if not offered(log, SupportsSeeding):
+        if not LogAbilities(log).seeding:
             raise ConfigError(f"the log {engine!r} cannot be seeded: it has no method 'seed'")
         if is_archive:
             snapshot = unpack_backup(source.path, work)

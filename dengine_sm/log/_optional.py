@@ -1,7 +1,7 @@
 """Optional members of the built-in logs, which only this project relies on.
 
-`contract.py` has the optional protocols that a plugin may implement. Callers ask for either kind
-with `offered(log, protocol)`.
+`contract.py` has the optional protocols that a plugin may implement. `LogAbilities` decides
+which of either kind a log offers.
 """
 
 from __future__ import annotations

@@ -19,10 +19,10 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, cast
 
-from dengine_sm._backup.shipper import Shipper, checked_target, is_embedded, shown_target
+from dengine_sm._backup.shipper import Shipper, checked_target, shown_target
 from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
-from dengine_sm._base.signatures import attribute, offered
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import Capabilities, is_reproducible
 from dengine_sm._loader.load import checked_log
@@ -52,22 +52,12 @@ from dengine_sm.errors import (
     UpgradeRequiredError,
 )
 from dengine_sm.files import storage_errors
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._optional import (
-    SupportsFormatName,
-    SupportsIdentity,
-    SupportsLocalFiles,
-    SupportsLogStore,
-    SupportsRollCall,
-)
 from dengine_sm.log._version_entries import escape
 from dengine_sm.log.contract import (
     CommitLog,
     SharedCommitLog,
-    SupportsClusterId,
-    SupportsComparison,
-    SupportsHurry,
-    SupportsOutage,
 )
 from dengine_sm.node import _timer
 from dengine_sm.node._applier import Applier
@@ -125,11 +115,11 @@ class NodeCore:
         self.source = source
         self.log = log
         self.shared = cast("SharedCommitLog", log) if log.is_shared else None
-        self._polling = offered(self.shared, SupportsHurry)
+        self.log_abilities = LogAbilities(log)
         self.directory = DataDirectory(config.node.data_dir, is_cache=is_cache(config))
-        check_setting(config, has_own_log := is_embedded(log, self.directory.path))
+        check_setting(config, has_own_log := self.log_abilities.is_embedded_in(self.directory.path))
         self._backup_name = shown_target(config.backup.target, checked_target(config, has_own_log))
-        if role.processes is not None and (files := offered(log, SupportsLocalFiles)) is not None:
+        if role.processes is not None and (files := self.log_abilities.local_files) is not None:
             # Under `connect`, only a public server has other work for the event loop.
             files.may_block = not config.server.enabled
         self._store = SnapshotStore(self.directory.snapshots)
@@ -159,7 +149,7 @@ class NodeCore:
         """Make new parts for a start: the previous ones belong to another event loop."""
         self._loop, self.pid = running_loop(), os.getpid()
         self.clock = LogClock(self._clock_source)
-        self.manager = MachineManager(self.source, self.directory, self._store, self.log)
+        self.manager = MachineManager(self.source, self.directory, self._store, self.log_abilities)
         self.defragmenter = Defragmenter(self.manager, self.source, self.directory, self._store)
         self._fence: Fence | None = None
         self._has_taken_over = False
@@ -174,13 +164,13 @@ class NodeCore:
             self.manager, self.log, self.proposer, self.directory.path, self._spawn
         )
         self.applier.on_applied = self.role.on_applied and partial(self.role.on_applied, self.log)
-        self.reads = Reads(self.manager, self.applier, self.log, self.running, self.clock)
+        self.reads = Reads(self.manager, self.applier, self.log_abilities, self.running, self.clock)
         self._upgrade: Upgrade | None = None
         self.snapshotter = Snapshotter(
             self.source,
             self.manager,
             self.applier,
-            self.log,
+            self.log_abilities,
             self._store,
             min_log_bytes=self.config.snapshot.min_log_bytes,
             history=self._history,
@@ -204,6 +194,7 @@ class NodeCore:
         async with self._life:
             if not self.stopped.is_set():
                 return
+            self.log_abilities.decide(is_open=False)
             self._renew()
             try:
                 await self._open()
@@ -235,15 +226,16 @@ class NodeCore:
             await in_thread(self.check_required)
         now_ms = self._clock_source.wall_ms()
         await open_directory(
-            self.directory, self.source, self.log, config.node.require_data, now_ms
+            self.directory, self.source, self.log_abilities, config.node.require_data, now_ms
         )
-        await check_log_identity(config, self.log, self.directory, self.role.known_log)
-        if not self.role.is_copy:
+        await check_log_identity(config, self.log_abilities, self.directory, self.role.known_log)
+        if not self.role.is_copy and self.log_abilities.is_embedded_in(self.directory.path):
             await self.shipper.open()
         if self._fence is not None:
             self._fence.check()
         await self.log.open(self.clock, is_new=self.directory.is_new)
         check_log(type(self.log).__name__, self.log, is_open=True)
+        self.log_abilities.decide(is_open=True)
         await in_thread(self._store.open)
         await in_thread(self.snapshotter.open)
         began_s = time.perf_counter()
@@ -252,9 +244,9 @@ class NodeCore:
             self.snapshotter.note_start(self.manager.applied, time.perf_counter() - began_s)
         if self.shared is None:
             self.cluster_id = await in_thread(self.directory.cluster_id)
-        elif (identified := offered(self.shared, SupportsClusterId)) is not None:
+        elif (identified := self.log_abilities.cluster_id) is not None:
             self.cluster_id = identified.cluster_id
-        comparing = offered(self.shared, SupportsComparison)
+        comparing = self.log_abilities.comparison
         if comparing is not None and is_reproducible(machine := self.source.sample()):
             comparing.compare_snapshots(format_of(machine))
         elif comparing is not None and self.manager.versions is not None:
@@ -265,7 +257,13 @@ class NodeCore:
         applier.at_mark = snapshotter.skip_mark if self.manager.evaluates else snapshotter.at_mark
         if (versions := self.manager.versions) is not None:
             self._upgrade = Upgrade(
-                versions, self.manager, self.shared, self.proposer, applier, snapshotter
+                versions,
+                self.manager,
+                self.shared,
+                self.log_abilities.versions,
+                self.proposer,
+                applier,
+                snapshotter,
             )
             applier.before_version = self._upgrade.before_entry if self.shared else None
             if self.shared is not None and not (self.role.is_visitor or self.role.is_copy):
@@ -274,7 +272,7 @@ class NodeCore:
         await self._unless_failed(self._catch_up(applied))
         what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"
         if config.log.url and config.log.create and applier.applied == LogId.ZERO:
-            named = offered(self.log, SupportsIdentity)
+            named = self.log_abilities.identity
             logger.warning("%s is a new, empty log", named.store.name if named else "the URL")
         if times := self.running().times:
             self.clock.observe(*times())  # a snapshot may come from another log
@@ -288,7 +286,7 @@ class NodeCore:
         if not self.role.is_visitor:
             await self._unless_failed(self._commit_settings())
         await self._unless_failed(self._start_evaluator())
-        naming = offered(self.log, SupportsFormatName)
+        naming = self.log_abilities.format_name
         if naming and config.log.url and not self.role.is_visitor:
             await self._unless_failed(naming.name_format(format_of(self.running().machine)))
         await self._unless_failed(self.snapshotter.turns.begin())
@@ -423,7 +421,7 @@ class NodeCore:
 
     async def members(self) -> set[str]:
         """Return the names of the nodes that follow the log; none if that is not known."""
-        log = offered(self.shared, SupportsLogStore)
+        log = self.log_abilities.log_store
         if log is not None and log.has_log_store and not self.outage:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_ANSWER_S):
@@ -452,8 +450,8 @@ class NodeCore:
                 await evaluator.withdraw()
 
     async def _wait_for_others(self, index: int) -> None:
-        if self._polling is not None and index > self.applier.applied.index:
-            self._polling.hurry()
+        if (polling := self.log_abilities.hurry) is not None and index > self.applier.applied.index:
+            polling.hurry()
         await self.applier.wait_applied(index)
 
     async def _catch_up(self, applied: LogId) -> None:
@@ -652,13 +650,12 @@ class NodeCore:
             return ApplyResult(0, Outcome.APPLIED if self.keeps_sessions() else Outcome.REJECTED)
         if not self.keeps_sessions():
             raise UnsupportedError(f"{self.source.name!r} keeps its own sessions")
-        # The class is asked, because a wrapper that forwards attributes may change the commands.
-        if not attribute(type(self.log), "carries_envelopes"):
+        if not self.log_abilities.carries_envelopes:
             raise UnsupportedError(
                 f"the log {type(self.log).__name__!r} does not support sessions of a custom state "
                 "machine; use the log 'embedded' or a SharedLog"
             )
-        roll_call = offered(self.log, SupportsRollCall)
+        roll_call = self.log_abilities.roll_call
         if roll_call is not None and not self.manager.sessions.is_used:
             await roll_call.require_envelope_readers()
         if not sequence:
@@ -669,8 +666,7 @@ class NodeCore:
     @property
     def outage(self) -> str:
         """Why the node has been cut off from its shared log for some seconds; otherwise empty."""
-        log = None if self.stopped.is_set() else offered(self.shared, SupportsOutage)
-        return "" if log is None else log.outage
+        return "" if self.stopped.is_set() else self.log_abilities.outage
 
     # For the servers and tools of this package
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from dengine_sm._backup.shipper import checked_target, is_embedded
+from dengine_sm._backup.shipper import checked_target
 from dengine_sm._base import inputs
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._locations.parsing import Kind, parse
@@ -21,7 +21,11 @@ from dengine_sm.node._start_checks import check_directory
 def problems_of_start(node: Node) -> Iterator[str]:
     """Yield what a start would refuse of a node that was built."""
     core = core_of(node)
-    for check in (_check_directory, _check_backup, lambda one: check_create(one.config, one.log)):
+    for check in (
+        _check_directory,
+        _check_backup,
+        lambda one: check_create(one.config, one.log_abilities),
+    ):
         try:
             check(core)
         except DEngineError as exc:
@@ -37,12 +41,12 @@ def _check_directory(core: NodeCore) -> None:
     core.check_required()
     # `run --machine` may put an application on a key-value backend, whose format then differs.
     source = None if core.traits.kind is MachineKind.KEY_VALUE else core.source
-    check_directory(core.directory, source, core.log)
+    check_directory(core.directory, source, core.log_abilities)
 
 
 def _check_backup(core: NodeCore) -> None:
     path = core.directory.path
-    name = checked_target(core.config, is_embedded(core.log, path))
+    name = checked_target(core.config, core.log_abilities.is_embedded_in(path))
     if name and not inputs.scheme(name) and core.directory.is_empty():
         if not os.path.isdir(name):
             raise ConfigError(f"backup.target: {name} is no directory, and {path} is empty")

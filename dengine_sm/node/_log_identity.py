@@ -6,15 +6,13 @@ import logging
 import time
 from contextlib import suppress
 
-from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._locations.log_urls import CACHE_NAME, is_cache
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import CommitLogError, ConfigError, DataLossError, StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._local_metadata import LocalMetadata
-from dengine_sm.log._optional import SupportsIdentity
-from dengine_sm.log.contract import CommitLog
 from dengine_sm.node._directory import DIVERGED, DataDirectory
 
 _UNUSED_DAYS = 7
@@ -30,9 +28,9 @@ def replaced_log() -> DataLossError:
     )
 
 
-def check_create(config: NodeConfig, log: CommitLog) -> None:
+def check_create(config: NodeConfig, abilities: LogAbilities) -> None:
     """Refuse `create = false` for a log that cannot follow it."""
-    if not config.log.create and offered(log, SupportsIdentity) is None:
+    if not config.log.create and abilities.identity is None:
         raise ConfigError(
             f"log.create: the log {config.log.engine!r} cannot tell whether it exists; for a data "
             "directory, set node.require_data"
@@ -40,13 +38,13 @@ def check_create(config: NodeConfig, log: CommitLog) -> None:
 
 
 async def check_log_identity(
-    config: NodeConfig, log: CommitLog, directory: DataDirectory, known: str
+    config: NodeConfig, abilities: LogAbilities, directory: DataDirectory, known: str
 ) -> None:
     """Refuse to create a log where that is forbidden, and set the cache of another log aside.
 
     Args:
         config: of the node.
-        log: not open.
+        abilities: of the log, which is not open.
         directory: locked.
         known: the identity of the log that this process has used before, if any.
     """
@@ -54,8 +52,8 @@ async def check_log_identity(
         await in_thread(_delete_unused, directory)
     elif config.log.create:
         return
-    check_create(config, log)
-    if (asked := offered(log, SupportsIdentity)) is None:
+    check_create(config, abilities)
+    if (asked := abilities.identity) is None:
         return
     cached = LocalMetadata(directory.log).identity
     if config.log.create and not (known or cached):

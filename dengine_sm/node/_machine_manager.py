@@ -34,10 +34,10 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import is_full_disk
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._optional import SupportsConversion
 from dengine_sm.log._version_entries import reserved_in
-from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
+from dengine_sm.log.contract import Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import locate, report_failed_command
@@ -91,7 +91,7 @@ class MachineManager:
         source: MachineSource,
         directory: DataDirectory,
         snapshots: SnapshotStore,
-        log: CommitLog,
+        abilities: LogAbilities,
     ) -> None:
         self.machine: StateMachine | None = None
         self.can: Capabilities | None = None
@@ -115,11 +115,12 @@ class MachineManager:
         self._source = source
         self._directory = directory
         self._snapshots = snapshots
-        self._log = log
+        self._log = log = abilities.log
+        self._abilities = abilities
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._rebuild: _Rebuild | None = None
         self._damaged_at = 0
-        if (converting := offered(log, SupportsConversion)) is not None:
+        if (converting := abilities.conversion) is not None:
             converting.use_machine(source)
 
     @property
@@ -176,7 +177,7 @@ class MachineManager:
             refuse_ahead("the stored state", directory.reached, self._log, directory)
         path, stored_format, opened_by = directory.state, directory.format, directory.state_format
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
-        self.versions = versions_of(source, directory, self._log)
+        self.versions = versions_of(source, directory, self._abilities.versions)
         reason = reason or await self._why_not_readable()
         if self.versions is not None:
             limits = Capabilities.of(source.sample(), source.name).limit_answers is not None
@@ -311,7 +312,7 @@ class MachineManager:
         # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory
         # that the next start discards, and the old state for `dengine-sm recover`.
         machine, directory, sessions = await begin_state(
-            source, self._directory, self._snapshots, self.versions, self._log
+            source, self._directory, self._snapshots, self.versions, self._abilities
         )
         if (applied := machine.last_applied()).index + 1 < self._log.first_index:
             await in_thread(machine.stop)

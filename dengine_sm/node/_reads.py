@@ -13,7 +13,6 @@ from typing import NamedTuple, TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loop_guard import require_loop, running_loop, settle
-from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._simple import begin_query, has_thread
@@ -27,8 +26,8 @@ from dengine_sm.errors import (
     StorageError,
     UnsupportedError,
 )
-from dengine_sm.log._optional import SupportsLocalFiles
-from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.log._abilities import LogAbilities
+from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
 
@@ -96,7 +95,7 @@ class Reads:
         self,
         manager: MachineManager,
         applier: Applier,
-        log: CommitLog,
+        abilities: LogAbilities,
         running: Callable[[], Capabilities],
         clock: LogClock,
     ) -> None:
@@ -104,7 +103,7 @@ class Reads:
         self._queries, self._gets = QueryThreads(), QueryThreads()
         """Two pools, so that queries whose callers have given up delay no other read."""
         self._manager, self._applier, self._running = manager, applier, running
-        self._files = offered(log, SupportsLocalFiles)
+        self._files, log = abilities.local_files, abilities.log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._unapplied = 0
         """An index that queries no longer wait for, as while the disk is full."""

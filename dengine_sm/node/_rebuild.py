@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from dengine_sm._base.format_names import as_declared, check_readable
-from dengine_sm._base.signatures import attribute, offered
+from dengine_sm._base.signatures import attribute
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import is_reproducible
@@ -18,7 +18,8 @@ from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import DataLossError, SnapshotError, StorageFormatError
 from dengine_sm.files import is_full_disk, remove_directory
-from dengine_sm.log._optional import SupportsBeginning, SupportsVersions
+from dengine_sm.log._abilities import LogAbilities
+from dengine_sm.log._optional import SupportsVersions
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
 from dengine_sm.node._directory import DataDirectory, stored_by
@@ -32,7 +33,7 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 def versions_of(
-    source: MachineSource, data_dir: DataDirectory, log: object = None
+    source: MachineSource, data_dir: DataDirectory, log: SupportsVersions | None = None
 ) -> Versions | None:
     """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
     if not traits_of(machine := source.sample()).is_versioned_by_node:
@@ -40,9 +41,9 @@ def versions_of(
     # No format is a version too, if this backend has recorded it.
     is_recorded = data_dir.format or stored_by(data_dir.path) == source.name
     recorded = data_dir.format if is_recorded else None
-    if (naming := offered(log, SupportsVersions)) is None:
+    if log is None:
         return Versions(machine, recorded)
-    return Versions(machine, recorded, naming.named_version)
+    return Versions(machine, recorded, log.named_version)
 
 
 async def begin_state(
@@ -50,11 +51,11 @@ async def begin_state(
     directory: DataDirectory,
     snapshots: SnapshotStore,
     versions: Versions | None = None,
-    log: CommitLog | None = None,
+    abilities: LogAbilities | None = None,
 ) -> tuple[StateMachine, Path, SessionTable]:
     """Fill a new machine from the newest readable snapshot; also return directory and sessions.
 
-    `versions` is set to continue after that snapshot. While `log` is whole, any failure of a
+    `versions` is set to continue after that snapshot. While the log is whole, any failure of a
     custom machine to load a snapshot of its own version counts as `SnapshotError`.
     """
     sessions = b""
@@ -82,7 +83,7 @@ async def begin_state(
                 )
             if not _verifies_itself(machine):
                 await in_thread(snapshot.verify)
-            await _install(machine, snapshot, versions, log)
+            await _install(machine, snapshot, versions, abilities)
             sessions = await in_thread(sessions_in, snapshot.directory)
             break
         except BaseException as exc:
@@ -106,7 +107,7 @@ async def _install(
     machine: StateMachine,
     snapshot: PublishedSnapshot,
     versions: Versions | None,
-    log: CommitLog | None,
+    abilities: LogAbilities | None,
 ) -> None:
     format = as_declared(snapshot.metadata.format)
     try:
@@ -121,9 +122,9 @@ async def _install(
             # The code may have been edited under the same version, and have expected no snapshot.
             versions.passed_over = max(versions.passed_over, snapshot.metadata.last_included.index)
             if (
-                log is not None
-                and (log.is_shared or not is_reported)
-                and await _may_replay(log, machine)
+                abilities is not None
+                and (abilities.log.is_shared or not is_reported)
+                and await _may_replay(abilities, machine)
             ):
                 versions.load_error = versions.load_error or exc
                 text = f"{snapshot.directory}: loading it raised {exc!r}{raised_at(exc)}"
@@ -140,11 +141,11 @@ async def _install(
         raise
 
 
-async def _may_replay(log: CommitLog, machine: StateMachine) -> bool:
+async def _may_replay(abilities: LogAbilities, machine: StateMachine) -> bool:
     """Tell whether a replay can begin at entry 1, and prepare a shared log for that."""
+    log, shared = abilities.log, abilities.beginning
     if log.is_shared and is_reproducible(machine):
         return False  # the comparison of snapshots would stop the nodes that have the earlier code
-    shared = offered(log, SupportsBeginning)
     return log.first_index <= 1 or (shared is not None and await shared.reach_beginning())
 
 

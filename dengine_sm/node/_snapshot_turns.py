@@ -14,11 +14,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 from dengine_sm._base.platform import is_daemonic
-from dengine_sm._base.signatures import offered
 from dengine_sm.errors import DEngineError
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._optional import SupportsDuties
 from dengine_sm.log._records import Activity, Duty
-from dengine_sm.log.contract import CommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
 
@@ -32,8 +31,8 @@ _LONGEST_TURN_S = 600.0
 class Turns:
     """One host's part; it does nothing for other machines, or on a log without duties."""
 
-    def __init__(self, manager: MachineManager, applier: Applier, log: CommitLog) -> None:
-        self._manager, self._applier, self._log = manager, applier, log
+    def __init__(self, manager: MachineManager, applier: Applier, abilities: LogAbilities) -> None:
+        self._manager, self._applier, self._abilities = manager, applier, abilities
         self.log: SupportsDuties | None = None
         """The log, once this host has told its duty there."""
         self._format = ""
@@ -42,7 +41,7 @@ class Turns:
 
     async def begin(self) -> None:
         """Tell the other hosts that this one serves; a visitor does not."""
-        versions, log = self._manager.versions, offered(self._log, SupportsDuties)
+        versions, log = self._manager.versions, self._abilities.duties
         if versions is not None and versions.is_serving and log is not None:
             # Without a format, no other host leaves its last snapshot to this one.
             self.log, self._format = log, "" if is_daemonic() else versions.own
@@ -79,7 +78,7 @@ class Turns:
 
     async def has_other_host(self) -> bool:
         """Tell whether another live node serves; a visitor may ask too."""
-        if (log := offered(self._log, SupportsDuties)) is None:
+        if (log := self._abilities.duties) is None:
             return False
         live, duties = await log.other_nodes(), log.duties().items()
         return any(name in live and duty.activity != Activity.STOPS for name, duty in duties)

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any, cast
 
 from dengine_sm._base.loop_guard import cancel_all, settle
-from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._base.ticks import until_tick
 from dengine_sm._loader.capabilities import is_reproducible, length_of
@@ -36,16 +35,9 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import remove_directory, storage_errors
-from dengine_sm.log._optional import (
-    SupportsDuties,
-    SupportsLocalFiles,
-    SupportsRetention,
-    SupportsSkippedMarks,
-    SupportsStoredRetention,
-    SupportsVersions,
-)
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._retention import LEAST, covering, kept_count
-from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._rebuild import fetch_snapshot
@@ -83,7 +75,7 @@ class Snapshotter:
         source: makes the machine that tries a snapshot.
         manager: owns the state machine.
         applier: measures the work, and is told of damage that was found in the state.
-        log: of the node.
+        abilities: of the node's log.
         store: where snapshots are published.
         min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
             size of that snapshot, so that the cost stays in proportion to what is written.
@@ -97,7 +89,7 @@ class Snapshotter:
         source: MachineSource,
         manager: MachineManager,
         applier: Applier,
-        log: CommitLog,
+        abilities: LogAbilities,
         store: SnapshotStore,
         *,
         min_log_bytes: int,
@@ -108,7 +100,7 @@ class Snapshotter:
         self.newest: PublishedSnapshot | None = None
         self._before_interim: PublishedSnapshot | None = None
         """The snapshot before the newest, if that is an interim one."""
-        self.turns = Turns(manager, applier, log)
+        self.turns = Turns(manager, applier, abilities)
         self.purgeable: Callable[[int], int] = lambda index: index
         """Returns how far the log may be purged, of the entries up to an index."""
         self._history = history
@@ -116,9 +108,9 @@ class Snapshotter:
         """The log's last index when the retained time was read, when that was, and its value."""
         self._purges = 0
         """How many blocks of `least_history` are running."""
-        if (retaining := offered(log, SupportsRetention)) is not None:
+        if (retaining := abilities.retention) is not None:
             retaining.count_retained = self._count_published
-        self._stored = offered(log, SupportsStoredRetention)
+        self._stored = abilities.stored_retention
         self._manager, self._trials = manager, Trials(source, manager, applier.on_damage)
         self._source, self._applier = source, applier
         self._saved_work_s = self._work_at_mark_s = 0.0
@@ -131,14 +123,15 @@ class Snapshotter:
         self._is_last = False
         self.previous_index = 0
         """Where the snapshot before the newest ended."""
-        self._log = log
+        self._log = log = abilities.log
+        self._abilities = abilities
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._store = store
         self._min_log_bytes = min_log_bytes
         self._on_damage = applier.on_damage
         self._was_due = False
         """Whether a snapshot was due at the start, or was deleted, and none was taken since."""
-        self._files = offered(log, SupportsLocalFiles)
+        self._files = abilities.local_files
         self._writing = manager.snapshotting
         self._tasks: set[asyncio.Task[Any]] = set()
         self._waiting_for_mark: list[asyncio.Future[PublishedSnapshot | None]] = []
@@ -267,7 +260,7 @@ class Snapshotter:
 
     async def newest_for_all(self) -> SnapshotMetadata | None:
         """Return the newest snapshot that any node of the log can install."""
-        if (log := offered(self._shared, SupportsVersions)) is not None:
+        if (log := self._abilities.versions) is not None:
             return await log.newest_published()
         return newest.metadata if (newest := self.newest_regular) else None
 
@@ -291,7 +284,7 @@ class Snapshotter:
 
     async def _announce_extra(self) -> None:
         """Any node may upload the snapshot and purge the log, so all have to know its reason."""
-        if (log := offered(self._shared, SupportsVersions)) is not None:
+        if (log := self._abilities.versions) is not None:
             await log.announce_extra_mark()
 
     async def _forget_damaged(self) -> None:
@@ -424,7 +417,7 @@ class Snapshotter:
     async def at_mark(self) -> None:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
-        index, log = self._manager.applied.index, offered(self._log, SupportsDuties)
+        index, log = self._manager.applied.index, self._abilities.duties
         self._work_at_mark_s = self._applier.work_s
         is_optional = log is not None and log.is_mark_optional(index)
         is_optional = is_optional or (self.is_visitor and self._manager.versions is not None)
@@ -444,7 +437,7 @@ class Snapshotter:
         self._skip(self._manager.applied.index)
 
     def _skip(self, index: int) -> None:
-        if (log := offered(self._log, SupportsSkippedMarks)) is not None:
+        if (log := self._abilities.skipped_marks) is not None:
             log.skip_mark(index)
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
@@ -580,7 +573,7 @@ class Snapshotter:
         """Return how many snapshots of a shared log are retained; sizes are estimates."""
         if self.is_visitor and not self._purges:
             return len(times_ms) + 1
-        log = offered(self._shared, SupportsVersions)
+        log = self._abilities.versions
         if log is not None and log.is_mark_extra() and not self._purges:
             return max(self._count_within_retention(times_ms), self._count_at_stop(times_ms))
         return self._count_within_retention(times_ms)

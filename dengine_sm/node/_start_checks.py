@@ -13,15 +13,14 @@ from dengine_sm._base.format_names import (
     rename_advice,
 )
 from dengine_sm._base.installation import installed_entry_points
-from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.load import ON
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import CACHE_NAME
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import ConfigError, DataLossError
-from dengine_sm.log._optional import SupportsHeader
-from dengine_sm.log.contract import CommitLog, SupportsSegments
+from dengine_sm.log._abilities import LogAbilities
+from dengine_sm.log.contract import CommitLog
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import EarlierDirectory
@@ -29,23 +28,29 @@ from dengine_sm.plugins import GROUP
 
 
 async def open_directory(
-    directory: DataDirectory, source: MachineSource, log: CommitLog, require_data: bool, now_ms: int
+    directory: DataDirectory,
+    source: MachineSource,
+    abilities: LogAbilities,
+    require_data: bool,
+    now_ms: int,
 ) -> None:
     """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
     # These checks precede the lock, which creates a file: a refused directory stays unchanged.
-    must_migrate = check_directory(directory, source, log)
+    must_migrate = check_directory(directory, source, abilities)
     await in_thread(directory.open, require_data)
     # Asked again under the lock: another node may have migrated it meanwhile.
     if must_migrate and formats.is_first_release(directory.path):
         await adapter(EarlierDirectory).migrate(directory.path, source, now_ms)
 
 
-def check_directory(directory: DataDirectory, source: MachineSource | None, log: CommitLog) -> bool:
+def check_directory(
+    directory: DataDirectory, source: MachineSource | None, abilities: LogAbilities
+) -> bool:
     """Refuse a directory that the node cannot use; tell whether its log must be migrated.
 
     Without `source`, the directory may be that of any machine.
     """
-    path, segmented = directory.path, offered(log, SupportsSegments)
+    path, segmented = directory.path, abilities.segments
     is_embedded = segmented is not None and segmented.segment_directory == directory.log
     directory.refuse_moved()
     directory.refuse_diverged()
@@ -55,7 +60,7 @@ def check_directory(directory: DataDirectory, source: MachineSource | None, log:
         formats.refuse_foreign(path)
     if source is not None:
         # A cache says nothing about the log that is at its URL now; the header does.
-        asks_log = CACHE_NAME.fullmatch(path.name) and offered(log, SupportsHeader)
+        asks_log = CACHE_NAME.fullmatch(path.name) and abilities.header
         check_formats(source, path, checks_kind=not asks_log)
     return is_old and is_embedded
 

@@ -12,11 +12,9 @@ import attrs
 from dengine_sm._backup.shipper import BackupStatus
 from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.histogram import Durations
-from dengine_sm._base.signatures import offered
 from dengine_sm._loader.source import as_machine_sees
 from dengine_sm.contract import LogId, ReadConsistency, SnapshotMetadata
 from dengine_sm.errors import DEngineError
-from dengine_sm.log._optional import SupportsDivergence, SupportsSyncTimes
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
 from dengine_sm.node._process_notes import replica_warnings, with_live_checks, with_local_checks
@@ -171,14 +169,14 @@ class StatusMethods:
     def statistics(self) -> NodeStatistics:
         """Return what was counted since the node was started."""
         core, taken_at, free_bytes = self._core, 0.0, 0
-        snapshotter, timed = core.snapshotter, offered(core.log, SupportsSyncTimes)
+        snapshotter = core.snapshotter
         with suppress(OSError):
             taken_at = newest.directory.stat().st_mtime if (newest := snapshotter.newest) else 0.0
         with suppress(OSError):
             free_bytes = shutil.disk_usage(core.directory.path).free
         return NodeStatistics(
             commands=core.front.durations,
-            syncs=None if timed is None else timed.syncs,
+            syncs=core.log_abilities.syncs,
             pending=core.front.pending,
             failed=core.front.failed,
             replay_bytes=0 if core.stopped.is_set() else core.log.bytes_since(snapshotter.index),
@@ -191,7 +189,6 @@ class StatusMethods:
         """Return what the node knows of itself; answers also while it is stopped."""
         core = self._core
         newest, machine = core.snapshotter.newest, core.manager.machine
-        comparing = offered(core.log, SupportsDivergence)
         status = NodeStatus(
             name=core.config.node.name,
             backend=core.source.name,
@@ -205,7 +202,7 @@ class StatusMethods:
             in_flight=core.front.pending,
             outage=core.outage,
             backup=core.shipper.status(),
-            divergence="" if comparing is None else comparing.divergence,
+            divergence=core.log_abilities.divergence,
             replay_difference=core.manager.answers.difference if core.manager.answers else "",
         )
         object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())

@@ -16,7 +16,6 @@ from contextlib import suppress
 import attrs
 
 from dengine_sm._base.format_names import as_declared, is_older
-from dengine_sm._base.signatures import offered
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.log._optional import SupportsVersions
@@ -43,6 +42,7 @@ class Upgrade:
     _versions: Versions
     _manager: MachineManager
     _shared: SharedCommitLog | None
+    _log: SupportsVersions | None
     _proposer: Proposer
     _applier: Applier
     _snapshotter: Snapshotter
@@ -56,10 +56,6 @@ class Upgrade:
     """The versions whose state this node has tried to get before a replay."""
     _entry_index: int = 0
     """Of the version entry that this node has found by reading ahead."""
-
-    @property
-    def _log(self) -> SupportsVersions | None:
-        return offered(self._shared, SupportsVersions)
 
     async def run(self, stopped_at: int) -> bool:
         """Make the code's version that of the log; tell whether that has needed a snapshot.

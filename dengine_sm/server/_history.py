@@ -12,7 +12,6 @@ from typing import Any
 from dengine_sm._admin import purge as erasing
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment
-from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import Worker, in_thread
 from dengine_sm._history.open import open_source
 from dengine_sm._history.source import InDirectory, range_of
@@ -20,7 +19,6 @@ from dengine_sm._history.wire import pieces_of
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.log._embedded import time_at
-from dengine_sm.log._optional import SupportsOldest
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import RpcError, Status
@@ -40,7 +38,7 @@ async def purge(node: Node) -> node_pb.PurgeResponse:
 
 async def history_start(node: Node) -> node_pb.Moment | None:
     """Return where the retained history begins, if the log tells."""
-    if log := offered(core_of(node).log, SupportsOldest):
+    if log := core_of(node).log_abilities.oldest:
         return node_pb.Moment(index=log.oldest.index, time_ms=log.oldest.time_ms)
     with suppress(DEngineError, OSError, IndexError):  # another log, or it is being purged
         return await in_thread(_start_in, node.config.node.data_dir, node.cluster_id)

@@ -19,7 +19,7 @@ from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.format_names import application_format
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm._base.scratch import scratch_directory
-from dengine_sm._base.signatures import attribute, offered
+from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import in_thread
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm.application import Application, Machine
@@ -28,7 +28,7 @@ from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ClientError, CommitLogError, ConfigError, DataLossError
 from dengine_sm.log import _header
-from dengine_sm.log._optional import SupportsIdentity
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._records import Position, RecordDecoder, format_in
 from dengine_sm.log._retry import PAUSE_S, RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
@@ -142,7 +142,7 @@ class LogFollower:
 
     async def _follow(self, open_timeout_s: float) -> None:
         config = self._config
-        log = offered(unopened_log(config, config.node.data_dir / "log")[0], SupportsIdentity)
+        log = LogAbilities(unopened_log(config, config.node.data_dir / "log")[0]).identity
         if log is None:
             raise ConfigError(f"readonly: cannot follow the log {config.log.engine!r}")
         store, retry = log.store, RetryPolicy(_READ_TIMEOUT_S)
