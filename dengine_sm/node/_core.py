@@ -209,6 +209,22 @@ class NodeCore:
                 raise
 
     async def _open(self) -> None:
+        await self._open_directory()
+        await self._open_log()
+        await self._open_state()
+        await self._identify_cluster()
+        caught_up = await self._start_applying()
+        has_upgraded = await self._accept_commands()
+        if not self.role.is_visitor:
+            self._start_background_work()
+        await self._start_backup(has_upgraded)
+        if self._shutdown_event is not None:
+            self._spawn(self._stop_at(self._shutdown_event))
+        what = "new and empty" if caught_up == LogId.ZERO else f"opened, at {caught_up}"
+        logger.info("node %s has started: its state is %s", self.config.node.name, what)
+
+    async def _open_directory(self) -> None:
+        """Lock and check the data directory, after restoring it if `auto_restore` asks for that."""
         config = self.config
         if is_cache(config):  # it may have been deleted since the configuration was made
             with storage_errors(self.directory.path.parent, "create"):
@@ -228,7 +244,12 @@ class NodeCore:
         await open_directory(
             self.directory, self.source, self.log_abilities, config.node.require_data, now_ms
         )
-        await check_log_identity(config, self.log_abilities, self.directory, self.role.known_log)
+
+    async def _open_log(self) -> None:
+        """Open the log, unless it or the backup belongs to other data."""
+        await check_log_identity(
+            self.config, self.log_abilities, self.directory, self.role.known_log
+        )
         if not self.role.is_copy and self.log_abilities.is_embedded_in(self.directory.path):
             await self.shipper.open()
         if self._fence is not None:
@@ -236,12 +257,18 @@ class NodeCore:
         await self.log.open(self.clock, is_new=self.directory.is_new)
         check_log(type(self.log).__name__, self.log, is_open=True)
         self.log_abilities.decide(is_open=True)
+
+    async def _open_state(self) -> None:
+        """Open the stored state, or begin a new one from a snapshot."""
         await in_thread(self._store.open)
         await in_thread(self.snapshotter.open)
         began_s = time.perf_counter()
         await self.manager.open(head_start := self.role.head_start())
         if self.manager.is_rebuilding and head_start is None:
             self.snapshotter.note_start(self.manager.applied, time.perf_counter() - began_s)
+
+    async def _identify_cluster(self) -> None:
+        """Find the cluster's id, and tell the log whether it can compare the replicas."""
         if self.shared is None:
             self.cluster_id = await in_thread(self.directory.cluster_id)
         elif (identified := self.log_abilities.cluster_id) is not None:
@@ -251,7 +278,10 @@ class NodeCore:
             comparing.compare_snapshots(format_of(machine))
         elif comparing is not None and self.manager.versions is not None:
             logger.info("the replicas are not compared: has_reproducible_snapshots is not set")
-        applied, applier = self.manager.applied, self.applier
+
+    async def _start_applying(self) -> LogId:
+        """Catch up with the log; return the last entry that was applied by then."""
+        config, applied, applier = self.config, self.manager.applied, self.applier
         # Entries before an evaluator's start may be of an older format, whose snapshots differ.
         snapshotter = self.snapshotter
         applier.at_mark = snapshotter.skip_mark if self.manager.evaluates else snapshotter.at_mark
@@ -270,28 +300,33 @@ class NodeCore:
                 applier.before_replay = self._upgrade.before_replay
         self._applying = self._spawn(applier.run())
         await self._unless_failed(self._catch_up(applied))
-        what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"
         if config.log.url and config.log.create and applier.applied == LogId.ZERO:
             named = self.log_abilities.identity
             logger.warning("%s is a new, empty log", named.store.name if named else "the URL")
         if times := self.running().times:
             self.clock.observe(*times())  # a snapshot may come from another log
             applier.times = max(applier.times, times())  # a stored state replays no entry
-        as_stored = self.running().upgrade_commands if versions is None else escape
+        return applier.applied
+
+    async def _accept_commands(self) -> bool:
+        """Start proposing, and put this code into effect; tell whether that needed a snapshot."""
+        as_stored = self.running().upgrade_commands if self.manager.versions is None else escape
         for queue in self.proposer.queues:
             self._spawn(self.proposer.run(queue, as_stored))
         self.proposer.resume()
         self.proposer.accept()
-        has_upgraded = await self._unless_failed(self._change_version())
+        has_upgraded: bool = await self._unless_failed(self._change_version())
         if not self.role.is_visitor:
             await self._unless_failed(self._commit_settings())
         await self._unless_failed(self._start_evaluator())
         naming = self.log_abilities.format_name
-        if naming and config.log.url and not self.role.is_visitor:
+        if naming and self.config.log.url and not self.role.is_visitor:
             await self._unless_failed(naming.name_format(format_of(self.running().machine)))
         await self._unless_failed(self.snapshotter.turns.begin())
-        if not self.role.is_visitor:
-            self._start_background_work()
+        return has_upgraded
+
+    async def _start_backup(self, has_upgraded: bool) -> None:
+        """Start shipping the log, and the tasks that have waited for the backup's ownership."""
         await self.shipper.start(format_of(self.running().machine))
         if self._fence is not None:
             self._fence.check()  # it may have been taken over while no node ran here
@@ -300,9 +335,6 @@ class NodeCore:
         if has_upgraded:
             with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
                 await asyncio.wait_for(self.shipper.flush(), _ANSWER_S)
-        if self._shutdown_event is not None:
-            self._spawn(self._stop_at(self._shutdown_event))
-        logger.info("node %s has started: its state is %s", config.node.name, what)
 
     def check_required(self) -> None:
         """Refuse an empty directory if data is required, and tell how to restore it."""
