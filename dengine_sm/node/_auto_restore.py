@@ -94,52 +94,70 @@ async def restore_if_empty(
         return False
     if role.check_server is not None:
         await role.check_server()
-    silent = set[int]()
-    is_cancelled, loop, readable = threading.Event(), asyncio.get_running_loop(), source.formats()
-
-    def progress() -> None:
-        if is_cancelled.is_set():
-            raise NotRunningError("the start was cancelled")
-
-    def accept(format: str) -> None:
-        directory.expect("", format)
-        check_formats(source, directory.path)
-
-    def rehearse(copy: Path) -> None:
-        """Let a start fail while the previous instance still has the backup."""
-        try:
-            DataDirectory(copy).expect("", directory.format)
-            asyncio.run_coroutine_threadsafe(try_start(copy), loop).result()
-        finally:
-            source.discard_tree(copy)
-            remove_directory(copy)
-
-    def restore() -> bool:
-        with closing(open_target(where)) as target:
-            if not has_backup(target):
-                return False
-            with directory.restoring() as scratch:
-                takeover = Takeover(target, scratch, progress, silent)
-                takeover.check_format(readable)
-                settings = takeover.settings()
-                is_deploy = bool(schema) and schema != settings.get("schema")
-                if (history := HistorySection(*settings.get("history", ()))) != HistorySection():
-                    role.keep_history(history)
-                needs_trial = is_deploy or takeover.may_have_writer()
-                takeover.run(directory.path, accept, rehearse if needs_trial else None)
-        return True
-
-    restoring = asyncio.ensure_future(in_thread(despite_expiry, restore))
+    restore = _Restore(where, directory, source, source.formats(), schema, try_start, role)
+    restoring = asyncio.ensure_future(in_thread(despite_expiry, restore.attempt))
     try:
         return await asyncio.shield(restoring)
     except asyncio.CancelledError:
-        is_cancelled.set()
+        restore.is_cancelled.set()
         with suppress(Exception):  # the lock must outlast the thread's writes
             await restoring
         raise
     except DEngineError as exc:
         exc.args = (f"{directory.path}: is empty, and its backup cannot be restored: {exc}",)
         raise
+
+
+@attrs.frozen
+class _Restore:
+    """The work of `restore_if_empty`; it is built on the event loop, and runs in a thread."""
+
+    _where: str
+    _directory: DataDirectory
+    _source: MachineSource
+    _readable: list[str]
+    _schema: bytes
+    _try_start: Callable[[Path], Coroutine[Any, Any, None]]
+    _role: Role
+    _loop: asyncio.AbstractEventLoop = attrs.Factory(asyncio.get_running_loop)
+    _silent: set[int] = attrs.Factory(set)
+    """Passes from the `Takeover` of one attempt to the next."""
+    is_cancelled: threading.Event = attrs.Factory(threading.Event)
+
+    def attempt(self) -> bool:
+        """Take the backup over; tell whether there is one."""
+        with closing(open_target(self._where)) as target:
+            if not has_backup(target):
+                return False
+            with self._directory.restoring() as scratch:
+                self._take_over(Takeover(target, scratch, self._check_cancelled, self._silent))
+        return True
+
+    def _take_over(self, takeover: Takeover) -> None:
+        takeover.check_format(self._readable)
+        settings = takeover.settings()
+        is_deploy = bool(self._schema) and self._schema != settings.get("schema")
+        if (history := HistorySection(*settings.get("history", ()))) != HistorySection():
+            self._role.keep_history(history)
+        needs_trial = is_deploy or takeover.may_have_writer()
+        takeover.run(self._directory.path, self._accept, self._rehearse if needs_trial else None)
+
+    def _check_cancelled(self) -> None:
+        if self.is_cancelled.is_set():
+            raise NotRunningError("the start was cancelled")
+
+    def _accept(self, format: str) -> None:
+        self._directory.expect("", format)
+        check_formats(self._source, self._directory.path)
+
+    def _rehearse(self, copy: Path) -> None:
+        """Let a start fail while the previous instance still has the backup."""
+        try:
+            DataDirectory(copy).expect("", self._directory.format)
+            asyncio.run_coroutine_threadsafe(self._try_start(copy), self._loop).result()
+        finally:
+            self._source.discard_tree(copy)
+            remove_directory(copy)
 
 
 class Fence:
