@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from dengine_sm.conformance._option_aliases import add_aliases
+
 if TYPE_CHECKING:
     from dengine_sm.conformance._harness.fork_server import ForkServer
 
@@ -57,12 +59,19 @@ def _prefixed(released: str) -> str:
     return "--dengine-sm-" + released[2:].removeprefix("conformance-")
 
 
+def _dest(flag: str) -> str:
+    return flag[2:].replace("-", "_")
+
+
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     """Add the kit's options; with both spellings if the project loads this module by its name."""
     group = parser.getgroup("dengine_sm", "dengine_sm conformance kit")
     for released, settings in _options().items():
         others = [released] if pluginmanager.has_plugin(__name__) else []
         group.addoption(_prefixed(released), *others, **settings)
+    # `getoption` looks for a flag that it does not know among the attributes.
+    aliases = {name: _dest(_prefixed(one)) for one in _options() for name in (one, _dest(one))}
+    add_aliases(pluginmanager.get_plugin("pytestconfig"), aliases)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -83,7 +92,7 @@ def pytest_load_initial_conftests(
     result = yield
     if is_any_given and (free := unknown()):
         for released, settings in free.items():
-            dest = _prefixed(released)[2:].replace("-", "_")
+            dest = _dest(_prefixed(released))
             parser.getgroup("dengine_sm").addoption(released, dest=dest, **settings)
         # pytest has taken their values for paths, and so has not looked into `testpaths`.
         early_config.known_args_namespace.file_or_dir = parser.parse_known_args(args).file_or_dir
@@ -97,11 +106,8 @@ def _seconds(text: str) -> float:
     return float(text)
 
 
-@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Report on the plugin that is named."""
-    for released in _options():  # `getoption` finds these unless the project has such an option
-        setattr(config.option, released, config.getoption(_prefixed(released)))
+    """Report on the plugin that is named, also by a `conftest.py`, whose hook runs first."""
     if config.getoption("--dengine-sm-timeout"):
         from dengine_sm.conformance._harness.watchdog import TERMINAL
 

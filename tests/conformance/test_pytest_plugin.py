@@ -1,5 +1,6 @@
 """The pytest plugin leaves other projects alone, and keeps the released spellings."""
 
+import json
 import os
 import subprocess
 import sys
@@ -34,6 +35,25 @@ def test_options(request, conformance_server):
     assert option("--dengine-sm-profile") == option("--conformance-profile") == "deep"
     assert option("--dengine-sm-state-machine-option") == ["a=b c"]
     assert option("--own") == "given"
+"""
+SETS_ATTRIBUTES = """
+def pytest_configure(config):
+    assert config.getoption("conformance_seed") == config.option.conformance_seed == "7"
+    config.option.state_machine = "memory"
+    config.option.conformance_profile = "standard"
+    config.option.conformance_json = "result.json"
+"""
+READS_ATTRIBUTES = """
+import pickle
+from unittest import mock
+
+def test_options(pytestconfig):
+    names = "conformance_profile", "--conformance-profile", "--dengine-sm-profile"
+    with mock.patch.object(pytestconfig.option, "conformance_profile", "deep"):
+        assert {*map(pytestconfig.getoption, names)} == {"deep"}
+    assert {*map(pytestconfig.getoption, names)} == {"standard"}
+    assert pytestconfig.option.commit_log_option == []
+    assert pickle.loads(pickle.dumps(pytestconfig.option)).dengine_sm_state_machine == "memory"
 """
 
 
@@ -75,3 +95,11 @@ def test_a_released_spelling_works_where_the_name_is_free(tmp_path, is_autoloade
     words += [] if is_autoloaded else ["src/mine"]
 
     run_pytest(tmp_path, files, *words, PYTEST_DISABLE_PLUGIN_AUTOLOAD="" if is_autoloaded else "1")
+
+
+def test_a_project_reads_and_sets_the_released_attributes(tmp_path):
+    files = {"conftest.py": SETS_ATTRIBUTES, "test_mine.py": READS_ATTRIBUTES}
+
+    run_pytest(tmp_path, files, "--conformance-seed=7")
+
+    assert json.loads((tmp_path / "result.json").read_text())["profile"] == "standard"

@@ -1,0 +1,37 @@
+"""Keeps the names that the kit's options had in `config.option`, before they got a prefix."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Mapping
+from typing import Any
+
+
+def add_aliases(config: Any, aliases: Mapping[str, str]) -> None:
+    """Let some attributes of pytest's `config.option` stand for others.
+
+    An alias ends when the project adds an option of that name, which it may do during collection.
+    A copied value would not do, because pytest would then keep it in place of the option's default.
+    """
+
+    def meant(name: str) -> str:
+        if name not in aliases or name in vars(config.option):
+            return name
+        # pytest has no public list of its options, and has moved this one to the parser.
+        known = getattr(config, "_opt2dest", None) or getattr(config._parser, "_opt2dest", {})
+        return name if name in known.values() else aliases[name]
+
+    class Options(Namespace):
+        def __getattr__(self, name: str) -> Any:
+            return super().__getattribute__(meant(name))
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            super().__setattr__(meant(name), value)
+
+        def __delattr__(self, name: str) -> None:
+            super().__delattr__(meant(name))
+
+        def __reduce__(self) -> tuple[Any, ...]:
+            return Namespace, (), vars(self)
+
+    config.option.__class__ = Options
