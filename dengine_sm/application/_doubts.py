@@ -182,6 +182,15 @@ class Doubt(Enum):
     and the same process stores a copy.
     """
 
+    EQUALS_PAST = (
+        "{call} is missing the field {}, and has stored a record that may be a copy of one that "
+        "was read in the past, because they are equal. Unless it is new, store the original"
+    )
+    """Old code stores a record that equals one that it has read in the past.
+
+    Unless it is new, store the original. This is only a warning in a strict machine too.
+    """
+
     MAY_BE_RESENT = (
         "{call} removes a record with a value in {}, and inserts a similar one from a caller that "
         "is missing this field. If that is the same record, move the stored one instead"
@@ -280,8 +289,8 @@ def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") 
     code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
     function = code.function
     text = kind.text(*details, function=function)
-    # Evicting one record while inserting an unrelated one looks the same, and is right.
-    if code.is_strict and kind is not Doubt.MAY_BE_MOVED:
+    # Right code looks the same: it evicts one record for another, or builds an equal one again.
+    if code.is_strict and kind not in (Doubt.MAY_BE_MOVED, Doubt.EQUALS_PAST):
         raise StrictError(f"{line and f'{line}: '}{refusal(text)}")
     line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
     warn_once("dengine_sm.application", "%s%s", line and f"{line}: ", text, source=function)

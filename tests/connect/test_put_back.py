@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import pickle
 from copy import deepcopy
 from dataclasses import replace
 from datetime import datetime
@@ -13,7 +12,7 @@ from connect.test_urls import url as url
 from support.applications import node_of, program
 from support.cli import cli
 from support.polling import until
-from support.variants import spread
+from support.variants import spread, usually
 
 from dengine_sm import CommandFailed, connect
 from dengine_sm.application._types.past_records import PastRecords
@@ -193,7 +192,6 @@ def test_a_copy_that_would_lose_a_newer_field_is_refused_if_strict(tmp_path):
     with connect(rollback.old, tmp_path, host=True) as shop:
         for code, rows in [
             (PUT_BACK, {1: deepcopy(row)}),
-            (PUT_BACK, {1: pickle.loads(pickle.dumps(row))}),
             (PUT_BACK, {1: replace(row, homes=[])}),
             (PUT_BACK, rollback.past("copies")),
             (OVERWRITE, {3: replace(row)}),
@@ -204,6 +202,18 @@ def test_a_copy_that_would_lose_a_newer_field_is_refused_if_strict(tmp_path):
         shop.execute(rollback.old.do, OVERWRITE, {2: replace(rollback.past()[2])})
 
     assert rollback.newer() == {2: ("V2", 2), 3: ("wrong", 9)}
+
+
+@pytest.mark.parametrize("kind", usually(HEADS, "model"))
+def test_a_new_row_that_equals_one_of_the_past_only_warns(tmp_path, kind, caplog):
+    rollback = Rollback(tmp_path, kind)
+    row = rollback.past()[2]
+    new = type(row)(email="same@example.org", homes=[type(row.homes[0])("Rome")])
+
+    rollback.run(PUT_BACK, {4: new})
+
+    assert rollback.newer()[4] == (None, 0)
+    assert "because they are equal" in caplog.text
 
 
 def test_such_a_copy_is_stored_with_a_warning_otherwise(tmp_path, caplog):

@@ -75,6 +75,11 @@ def content_of(shape: RecordShape, data: Any) -> Trace:
     return shape.name, "", repr(known_in(shape, data))
 
 
+def only_equal(content: Trace) -> Trace:
+    """Mark the content of an argument that equals a record, but has none of its objects."""
+    return content[0], "=", content[2]
+
+
 def exact_traces(shape: RecordShape, data: Any) -> list[Trace]:
     """Return those traces of a record that an unrelated one is unlikely to have."""
     ids = [(shape.name, *one) for one in _scalars(shape, data) if type(one[1]) is int]
@@ -278,9 +283,11 @@ class Copies:
         """Doubt each record that is stored in place of a similar one of the past."""
         originals = {trace: data for traces, data in self.put_back.values() for trace in traces}
         for shape, new in self._stored:
-            for trace in originals.keys() & self._find(shape, new)[1]:
+            equal = only_equal(content_of(shape, new))
+            for trace in originals.keys() & {equal, *self._find(shape, new)[1]}:
+                kind = Doubt.EQUALS_PAST if trace == equal else Doubt.MAY_BE_COPY
                 for cls, key, _ in newer_values(shape, originals[trace]) - newer_values(shape, new):
-                    self.doubt(Doubt.MAY_BE_COPY, cls, key, self.lines.get(cls, ""))
+                    self.doubt(kind, cls, key, self.lines.get(cls, ""))
 
     def _note_moved(self, balance: Counter[Value]) -> None:
         """Doubt each field that has fewer values: a copy may differ in every known field."""

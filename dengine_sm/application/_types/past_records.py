@@ -7,6 +7,7 @@ timer does. Their shapes follow the call, after its decimal and trace contexts, 
     [[shape of each argument], [[content of a possible copy, newer fields of its original], ...]]
 
 A copy does not get the fields. The node has a doubt if the command stores one without them.
+An equal record that shares no object with the original may be new, so it only causes a warning.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from dengine_sm._base.codec import decode_any, encode, split_first
-from dengine_sm.application._types.copies import Trace, content_of, exact_traces, newer_values
+from dengine_sm.application._types.copies import Trace, exact_traces, newer_values, only_equal
 from dengine_sm.application._types.passed_on import passed_on
 from dengine_sm.application._types.record_origins import ORIGINS, Carrier, Origins, arguments_in
 from dengine_sm.application._types.scalars import Codec
@@ -91,10 +92,11 @@ class PastRecords(Origins):
         data = codec.encode(record)
         if found := self.returned.get(id(record)):
             return self._carrying(shape.name, data, found[1], found[2])
-        traces = exact_traces(shape, data)
-        if original := next(filter(None, map(self._originals.get, traces)), None):
+        *ids, content = exact_traces(shape, data)
+        copied = next(filter(None, map(self._originals.get, ids)), None)
+        if original := copied or self._originals.get(content):
             newer = {key: one for key, one in original[1].items() if key in original[0].unknown}
-            self._resembled.append((content_of(shape, data), newer))
+            self._resembled.append((content if copied else only_equal(content), newer))
         return data
 
     def sent(self, types: Sequence[Type], args: Sequence[Any]) -> tuple[list[Any], bytes] | None:
