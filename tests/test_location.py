@@ -4,16 +4,18 @@ import copy
 import os
 from datetime import timedelta
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 import attrs
 import pytest
+from dengine_sm_postgres._dsn import servers_of
 from support.cli import cli
 from support.polling import until
 
 from dengine_sm import ConfigError, Machine, NodeBuilder, after_commit, command, connect, task
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.target import resolve
-from dengine_sm._locations.log_urls import is_cache, located
+from dengine_sm._locations.log_urls import is_cache, located, with_url
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.config import HistorySection, LogSection, NodeConfig, NodeSection, load_config
 
@@ -121,10 +123,10 @@ def test_a_text_is_parsed_and_shown_without_its_password(given, kind, text, monk
 @pytest.mark.parametrize(
     ("authority", "value", "expected"),
     [
-        ("app:${V}@db", "ab/cd+ef==", "app:ab%2Fcd%2Bef%3D%3D@db"),
-        ("app:${V}@db", "a@b:c?d#e,f [ü]", "app:a%40b%3Ac%3Fd%23e%2Cf%20%5B%C3%BC%5D@db"),
+        ("app:${V}@db", "ab/cd+ef==", "app:ab%2Fcd+ef==@db"),
+        ("app:${V}@db", "a@b:c?d#e,f [ü]", "app:a%40b:c%3Fd%23e,f%20%5Bü%5D@db"),
         ("app:${V}@db", "a%2Fb%2f50%%zz%4", "app:a%2Fb%2f50%25%25zz%254@db"),
-        ("app:${V}@db", "${V}\n", "app:%24%7BV%7D@db"),
+        ("app:${V}@db", "${V}\n", "app:$%7BV}@db"),
         ("${V}@db", "me@corp:a/b", "me%40corp:a%2Fb@db"),
         ("app:pw@${V}", "[::1]:5432,db", "app:pw@[::1]:5432,db"),
         ("${V}", "app:pw@db:5432", "app:pw@db:5432"),
@@ -138,6 +140,22 @@ def test_a_variable_is_percent_encoded_in_the_login(authority, value, expected, 
 
     assert text == f"postgresql://{expected}/shop"
     assert parse(text).text == text
+
+
+@pytest.mark.parametrize("scheme", ["postgresql", "nats", "etcd"])
+def test_a_plugin_gets_each_character_of_a_password(scheme, monkeypatch):
+    unchanged, encoded = "!$&'()*+,;=:-._~^|{}<>`\"ü€", "/?#@%[]\\ \t\u2100\uff1a"
+    for char in unchanged + encoded:
+        monkeypatch.setenv("V", password := f"k{char}Zq{char}9")
+        url = parse(scheme + "://app:${V}@127.0.0.1:1/shop").text
+
+        log = with_url(NodeConfig(NodeSection(data_dir=Path("data")), log=LogSection(url=url))).log
+
+        raw = urlsplit(log.url).password
+        assert (unquote(raw), raw == password) == (password, char in unchanged)
+        [login] = servers_of(log.options["dsn"]).values() if "dsn" in log.options else [log.options]
+        assert login["password"] == password
+        assert "Zq" not in repr(log)
 
 
 @pytest.mark.parametrize("address", ADDRESSES)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
+from unicodedata import normalize
 from urllib.parse import quote
 
 from dengine_sm._base import inputs
@@ -59,20 +60,14 @@ def expanded(text: str) -> str:
 
 
 def _expanded_url(url: str) -> str:
-    """Expand `${NAME}` in the login and the host. A path so named may have data already.
-
-    A value in the login is percent-encoded, except for a valid `%XX`.
-    """
+    """Expand `${NAME}` in the login and the host. A path so named may have data already."""
 
     def value(found: re.Match[str]) -> str:
         if not (text := os.environ.get(found[1])):
             return found[0]
         if not re.match("[^,?]*@", found.string[found.end() :]):  # in a host
             return text
-        # Before the login's colon, a variable may hold both the user and the password.
-        is_password = ":" in found.string[: found.start()].rpartition(",")[2]
-        encoded = quote(os.fsencode(inputs.one_line(text)), safe="" if is_password else ":")
-        return re.sub("%25(?=[0-9A-Fa-f]{2})", "%", encoded)
+        return _encoded_login(inputs.one_line(text))
 
     scheme, _, rest = url.partition("://")
     authority, slash, path = rest.partition("/")
@@ -84,6 +79,18 @@ def _expanded_url(url: str) -> str:
         )
         warn_once(inputs.logger.name, text, scheme)
     return f"{scheme}://{authority}{slash}{path}"
+
+
+def _encoded_login(text: str) -> str:
+    """Percent-encode only what a parser of URLs would misread, because a plugin may not decode."""
+
+    def encoded(char: str) -> str:
+        # `urlsplit` refuses a character whose normal form has a delimiter, such as U+2100.
+        is_special = char != ":" and re.search(r"[/?#@:%\[\]\\ ]", normalize("NFKC", char))
+        return quote(os.fsencode(char), safe="") if is_special or not char.isprintable() else char
+
+    text = "".join(map(encoded, text)).replace("${", "$%7B")  # the URL may be expanded again
+    return re.sub("%25(?=[0-9A-Fa-f]{2})", "%", text)
 
 
 def is_url(text: str) -> bool:

@@ -103,7 +103,8 @@ class LogBackend:
 
     By default, the URL becomes the option `url`. The function gets the whole URL, and refuses every
     part that it does not understand. Its messages must not quote the URL, which may hold a
-    password. `dengine-sm check --log` tries it on a few wrong URLs.
+    password. `dengine-sm check --log` tries it on a few wrong URLs. Decode the login with
+    `urllib.parse.unquote`.
     """
 
 
