@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, dataclass_transform
 import attrs
 
 from dengine_sm._base.codec import decode_pair
+from dengine_sm._base.lazy import LazyModule
 from dengine_sm.errors import DEngineError
 
 if TYPE_CHECKING:
-    from dengine_sm.application._internal import Codec, Type
+    from dengine_sm.application import _internal
+else:
+    _internal = LazyModule("dengine_sm.application._internal")
 
 _STORED_MODULE = "dengine_sm.application.failures"
 """Stored answers and pickles name this module for `Rejected` and `DeployPending`."""
@@ -53,7 +56,9 @@ class Rejected(_FieldsError):  # noqa: N818 - says what happened
         cls.kinds[cls.__qualname__] = REJECTIONS[cls.__module__, cls.__qualname__] = cls
         cls._names = sys._getframe(1).f_locals
 
-    def encoded(self, codec_of: Callable[[Type], Codec] | None = None) -> dict[str, Any]:
+    def encoded(
+        self, codec_of: Callable[[_internal.Type], _internal.Codec] | None = None
+    ) -> dict[str, Any]:
         """Return the fields for an answer of a `Machine`."""
         from dengine_sm.application.failures import encode_fields
 

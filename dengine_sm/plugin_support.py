@@ -14,20 +14,23 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from dengine_sm._base import deprecation
+from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm._base.retired_settings import Retired, retired
+from dengine_sm.contract import LogId, StateMachine
+from dengine_sm.entries import EntryBlock
 from dengine_sm.files import make_directory, remove_directory
 from dengine_sm.log._records import Position
 from dengine_sm.log._retry import InDoubtError, RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
+from dengine_sm.log.store import LogStore
 
 if TYPE_CHECKING:
+    from dengine_sm import kv
     from dengine_sm._loader.source import MachineSource
-    from dengine_sm.contract import LogId, StateMachine
-    from dengine_sm.entries import EntryBlock
-    from dengine_sm.kv import Engine
-    from dengine_sm.log.store import LogStore
     from dengine_sm.snapshots import PublishedSnapshot
+else:
+    kv = LazyModule("dengine_sm.kv")
 
 __all__ = [
     "InDoubtError",
@@ -55,7 +58,7 @@ def old_names(module: str, names: Mapping[str, tuple[str, str]]) -> None:
 
 
 def standalone_machine(
-    engine: Callable[..., Engine], data_dir: Path, options: Any = None
+    engine: Callable[..., kv.Engine], data_dir: Path, options: Any = None
 ) -> StateMachine:
     """Return a key-value state machine for use without a node; it is not started.
 

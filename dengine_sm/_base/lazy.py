@@ -31,3 +31,15 @@ def import_on_use(package: str, *sources: str) -> None:
 
     members["__getattr__"] = find
     members["__dir__"] = lambda: sorted({*members, *members.get("__all__", ())})
+
+
+class LazyModule:
+    """Stands for a module that only annotations name, so that `typing.get_type_hints` works."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # tools such as doctest probe every global
+            raise AttributeError(name)
+        return getattr(importlib.import_module(self._name), name)

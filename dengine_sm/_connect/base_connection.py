@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Self, cast
 
+from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.declared_service import AsyncServing, Serving
@@ -14,9 +15,11 @@ from dengine_sm._connect.opener import Opener
 from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:
-    from prometheus_client.registry import Collector
+    from prometheus_client import registry
 
     from dengine_sm._connect.dispatcher import Dispatcher
+else:
+    registry = LazyModule("prometheus_client.registry")
 
 _OWN_THREAD = "a blocking connection cannot be used in a command: the node would wait for itself"
 _DOWN = """\
@@ -36,12 +39,12 @@ class BaseConnection:
         self._probe_s = min(probe_s, timeout_s)
         self._watched = warn_when_dropped(opener.stays_open)
 
-    def collector(self) -> Collector:
+    def collector(self) -> registry.Collector:
         """Return a collector of `metrics`, for a registry of `prometheus_client`."""
         from dengine_sm._connect import metrics
 
         self._require_node("metrics")
-        return cast("Collector", metrics.Collector(self._scrape))
+        return cast("registry.Collector", metrics.Collector(self._scrape))
 
     def _require_node(self, what: str) -> None:
         if self._opener.is_readonly:

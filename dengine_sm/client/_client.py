@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from dengine_sm._base import inputs
 from dengine_sm._base.call_errors import as_wrong_call
 from dengine_sm._base.deprecation import loaded, old_parameters
+from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.points_in_time import shown
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.client._batches import Batcher
@@ -48,14 +49,19 @@ from dengine_sm.rpc._unix import path_in
 
 # Methods import these when they need them, so that a client of keys and values starts fast.
 if TYPE_CHECKING:
-    from dengine_sm.application import Command, Part, Query
-    from dengine_sm.client.coordination import Election, Lease, Lock
-    from dengine_sm.client.watch import Changes
-    from dengine_sm.node._session import Once, Session, SessionPool
+    import dengine_sm
+    import dengine_sm.client.watch
+    from dengine_sm import application
+    from dengine_sm.client import coordination
+    from dengine_sm.node._session import SessionPool
+else:
+    application = LazyModule("dengine_sm.application")
+    coordination = LazyModule("dengine_sm.client.coordination")
+    dengine_sm = LazyModule("dengine_sm")
 
 P = ParamSpec("P")
 R = TypeVar("R")
-M = TypeVar("M", bound="Part")
+M = TypeVar("M", bound="dengine_sm.Part")
 
 SERVICE = "/dengine_sm.v1.NodeService/"
 _CLOSE_S = 1.0
@@ -280,7 +286,7 @@ class Client:
 
     def watch(
         self, key: bytes | None = None, *, prefix: bytes | None = None, start_revision: int = 0
-    ) -> Changes[Event]:
+    ) -> dengine_sm.client.watch.Changes[Event]:
         """Yield every change of a key, or of all keys with a prefix: once, and in order.
 
         When the connection breaks, or the node is cut off from its log, it resumes at any server.
@@ -305,7 +311,7 @@ class Client:
             raise TypeError(f"expected a key or a prefix as bytes, observed {given!r:.80}")
         return watch(self.servers, key, prefix, start_revision)
 
-    def lease(self, *, ttl: int = 10) -> Lease:
+    def lease(self, *, ttl: int = 10) -> coordination.Lease:
         """Return a lease, to use in `async with`: keys that are put with it end with it.
 
         Args:
@@ -315,7 +321,7 @@ class Client:
 
         return Lease(self.servers, ttl)
 
-    def lock(self, name: str, *, ttl: int = 10, wait_s: float | None = None) -> Lock:
+    def lock(self, name: str, *, ttl: int = 10, wait_s: float | None = None) -> coordination.Lock:
         """Return a lock, to use in `async with`; `ttl` is as for `lease`.
 
         After `wait_s` seconds, it gives up with a `ClientError` whose code is `TAKEN`; with 0, it
@@ -325,7 +331,7 @@ class Client:
 
         return Lock(self.servers, name, ttl, wait_s=wait_s)
 
-    def election(self, name: str, *, ttl: int = 10) -> Election:
+    def election(self, name: str, *, ttl: int = 10) -> coordination.Election:
         """Return an election, to campaign in or to observe; `ttl` is as for `lease`."""
         from dengine_sm.client.coordination import Election
 
@@ -373,7 +379,9 @@ class Client:
         response = await self._call(request, node_pb.ApplyCommandsResponse, **options)
         return [apply_result(result) for result in response.results]
 
-    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def execute(
+        self, call: application.Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         """Run a command of a `Machine` once; it is sent again when a connection breaks.
 
         Raises:
@@ -390,13 +398,15 @@ class Client:
         with spans.of_call(call, "caller"):
             return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
 
-    def once(self, key: str) -> Once:
+    def once(self, key: str) -> dengine_sm.Once:
         """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
         from dengine_sm.node._session import Once
 
         return Once(key, self._propose, timeout_s=self.servers.timeout_s)
 
-    async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def query(
+        self, call: application.Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         """Run a query of a `Machine`.
 
         Raises:
@@ -418,7 +428,9 @@ class Client:
             raise as_wrong_call(exc) from exc.__cause__
         return apply_result(response.result)
 
-    def watch_query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> Changes[R]:
+    def watch_query(
+        self, call: application.Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> dengine_sm.client.watch.Changes[R]:
         """Yield what a query of a `Machine` returns, and again whenever that has changed.
 
         Results in between may be skipped. Once it has begun, it continues at any server after a
@@ -449,7 +461,7 @@ class Client:
         response = await self._call(request, node_pb.CallMachineResponse, writes=not only_query)
         return str(response.text)
 
-    async def open_session(self, *, timeout_s: float | None = None) -> Session:
+    async def open_session(self, *, timeout_s: float | None = None) -> dengine_sm.Session:
         """Open a session, in which no command is executed twice; see `open_session`."""
         from dengine_sm.node._session import session_for
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from dengine_sm._base import tracing
+from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm.client._client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock
@@ -20,12 +21,16 @@ from dengine_sm.kv import Compare
 from dengine_sm.node._session import Once, Session
 
 if TYPE_CHECKING:
-    from dengine_sm.application import Part, Query
+    import dengine_sm
+    from dengine_sm import application
+else:
+    application = LazyModule("dengine_sm.application")
+    dengine_sm = LazyModule("dengine_sm")
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-M = TypeVar("M", bound="Part")
+M = TypeVar("M", bound="dengine_sm.Part")
 T_co = TypeVar("T_co", covariant=True)
 LeaseT = TypeVar("LeaseT", bound=Lease, covariant=True)
 LockT = TypeVar("LockT", bound=Lock, covariant=True)
@@ -218,7 +223,7 @@ class BlockingClient(_Blocking[Client]):
         return BlockingOnce(self._inner.once(key), self._loop)
 
     def watch_query(
-        self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+        self, call: application.Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Iterator[R]:
         """Yield what a query returns whenever that has changed; see `Client.watch_query`."""
         return self._each(self._inner.watch_query(call, *args, **kwargs))

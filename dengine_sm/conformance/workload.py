@@ -10,10 +10,13 @@ import attrs
 
 from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.lazy import LazyModule
 from dengine_sm.contract import Entry, Outcome
 
 if TYPE_CHECKING:
-    from hypothesis.strategies import SearchStrategy
+    from hypothesis import strategies
+else:
+    strategies = LazyModule("hypothesis.strategies")
 
 
 _NO_READS: Mapping[str, Any] = MappingProxyType({})
@@ -44,7 +47,7 @@ class Workload:
     """
 
     name: str
-    commands: SearchStrategy[bytes]
+    commands: strategies.SearchStrategy[bytes]
     """Commands that affect each other, a few that are rejected, and a few malformed ones."""
     reads: Mapping[str, Callable[[Any], Any]] = _NO_READS
     """Reads that show the whole state together. Each is one call, so one point in time."""

@@ -186,6 +186,8 @@ class Transaction:
 
 
 Operation: TypeAlias = Put | Delete | Range | Transaction
+# attrs has copied the globals for `__init__` before the alias existed.
+Transaction.__init__.__globals__["Operation"] = Operation
 
 
 @attrs.frozen

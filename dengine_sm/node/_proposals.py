@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 from dengine_sm._base import tracing
 from dengine_sm._base.deprecation import warn
+from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.capabilities import Capabilities, SupportsReadSets
 from dengine_sm.contract import ApplyResult, ReadConsistency
@@ -17,14 +18,18 @@ from dengine_sm.node._reads import contained
 from dengine_sm.node._session import Once, Session, session_for
 
 if TYPE_CHECKING:
-    from dengine_sm.application import Command, Machine, Part, Query
+    import dengine_sm
+    from dengine_sm import application
+else:
+    application = LazyModule("dengine_sm.application")
+    dengine_sm = LazyModule("dengine_sm")
 
 _LINEARIZABLE = ReadConsistency.LINEARIZABLE
 _NOTHING: Any = object()
 
 P = ParamSpec("P")
 R = TypeVar("R")
-M = TypeVar("M", bound="Part")
+M = TypeVar("M", bound="dengine_sm.Part")
 
 
 class ProposalMethods:
@@ -71,11 +76,15 @@ class ProposalMethods:
         await _timer.tick(self._core.applier, self._core.entrance().propose_many)
 
     @property
-    def machine_class(self) -> type[Machine]:
+    def machine_class(self) -> type[dengine_sm.Machine]:
         """The `Machine` class that is in effect."""
-        return cast("type[Machine]", self._core.operations(self._core.running()).machine_class())
+        return cast(
+            "type[dengine_sm.Machine]", self._core.operations(self._core.running()).machine_class()
+        )
 
-    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def execute(
+        self, call: application.Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         """Run a command of a `Machine`, such as `execute(Inventory.add, "chair", 1)`.
 
         Raises:
@@ -92,7 +101,9 @@ class ProposalMethods:
         self._core.operations(self._core.running())
         return Once(key, self.propose, timeout_s=timeout_s)
 
-    async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def query(
+        self, call: application.Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         """Run a query of a `Machine`, on one state, while commands go on."""
         if isinstance(request := cast("object", call), bytes):
             return cast("R", await cast("Any", self._old_query)(request, *args, **kwargs))
@@ -124,7 +135,7 @@ class ProposalMethods:
         return await self._core.reads.run(consistency, lambda can: contained(can.query, request))
 
     async def watch(
-        self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+        self, call: application.Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncGenerator[R]:
         """Yield what a query returns, and again whenever that has changed."""
         last, read = _NOTHING, dict[Any, Any]()

@@ -1,0 +1,69 @@
+"""`typing.get_type_hints` resolves the public API, for dependency injectors and similar tools.
+
+An annotation that names a module which must not be imported at the start needs a `LazyModule`.
+"""
+
+import importlib
+import inspect
+import re
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import get_overloads, get_type_hints
+
+import pytest
+from releases.installed import checkable
+
+import dengine_sm
+from dengine_sm import kv
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+EXPORTS = Path(__file__).with_name("releases") / "modules/637d940/exports.txt"
+REFERENCE = Path(__file__).parents[1] / "docs/api"
+
+
+def public_names():
+    """Return the released names, those that their modules have gained, and those of the manual."""
+    names = {*checkable(EXPORTS.read_text().split())}
+    for module in {name.partition(":")[0] for name in names}:
+        exported = getattr(importlib.import_module(module), "__all__", ())
+        names |= {f"{module}:{name}" for name in exported}
+    for page in REFERENCE.glob("*.md"):
+        names |= {*checkable(re.findall(r"(?m)^::: (\S+)", page.read_text()))}
+    return names
+
+
+def annotated_in(thing):
+    """Yield a function with its overloads, or a class with its methods and properties."""
+    for wrapped in ("__func__", "fget", "func"):
+        thing = thing if inspect.isclass(thing) else getattr(thing, wrapped, thing)
+    if not str(getattr(thing, "__module__", "")).startswith("dengine_sm"):
+        return
+    if inspect.isfunction(thing):
+        yield from (thing, *get_overloads(thing))
+    elif inspect.isclass(thing):
+        yield thing
+        for name, member in inspect.getmembers_static(thing):
+            if not inspect.isclass(member) and (name[0] != "_" or name.endswith("__")):
+                yield from annotated_in(member)
+
+
+def problem_of(thing):
+    try:
+        get_type_hints(thing)
+    except (NameError, AttributeError, TypeError) as exc:
+        return f"{thing.__module__}.{thing.__qualname__}: {exc}"
+    return None
+
+
+@pytest.mark.slow
+def test_the_hints_of_every_public_function_method_and_class_resolve():
+    things = {one for name in public_names() for one in annotated_in(resolve_name(name))}
+
+    assert {dengine_sm.connect, dengine_sm.Node.range, dengine_sm.Node.machine_class.fget} < things
+    assert sorted(filter(None, map(problem_of, things))) == []
+
+
+def test_a_hint_from_a_later_tier_is_the_class_itself():
+    assert get_type_hints(dengine_sm.Node.range)["request"] is kv.Range
+    assert get_type_hints(dengine_sm.Node.machine_class.fget)["return"] == type[dengine_sm.Machine]
