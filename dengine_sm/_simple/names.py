@@ -6,19 +6,17 @@ in the machine's thread, where it only calls the author's methods. All other cod
 
 from __future__ import annotations
 
-import dis
 import functools
 import inspect
 import logging
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from itertools import pairwise
-from types import CodeType
 from typing import Any
 
 from dengine_sm._base.signatures import attribute, methods_of, mismatches
 from dengine_sm._loader.capabilities import OPTIONAL_METHODS
+from dengine_sm._simple.inferred_calls import calls_inherited, code_of
 from dengine_sm._simple.runner import RUNNERS, Runner
 from dengine_sm.contract import StateMachine, SupportsGetMany
 
@@ -33,8 +31,6 @@ _COROUTINES = {"apply_chunk", "generate_snapshot_data", "apply_snapshot_from_fil
 _UNMISTAKABLE = {*_COROUTINES, "settings_command", "limit_answers", "destroy_state"}
 _DISPENSABLE = {*_REQUIRED, "prepare"}
 """The node needs no subclass's version of these, unless that is a read or unmistakable."""
-_LOADS_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
-_FILLERS = ("EXTENDED_ARG", "PRECALL", "PUSH_NULL")
 _DOUBT = (
     "%s.%s has the name of a method of the contract. The node takes it for the machine's own, and "
     "does not call it. Rename it, or mark it with @typing.override if the node should call it"
@@ -146,9 +142,7 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     cls, method = type(machine), _defined_in(owner, name)
     if not (callable(method) or isinstance(method, classmethod | functools.partialmethod)):
         return False
-    if attribute(method, "__override__") or _calls_inherited(
-        method, {*cls.__mro__} - {owner}, name
-    ):
+    if attribute(method, "__override__") or calls_inherited(method, {*cls.__mro__} - {owner}, name):
         return True
     if name in _VALUES:
         return False
@@ -158,7 +152,7 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     if name in _READS | _UNMISTAKABLE:
         return True
     members = _members(one for one in cls.__mro__ if not _is_ours(one))
-    codes = [code for other, member in members if other != name for code in _code_of(member)]
+    codes = [code for other, member in members if other != name for code in code_of(member)]
     used = {word for code in codes for word in code.co_names}
     if name not in _DISPENSABLE:
         # Released programs rely on such a method, so it counts unless the machine may call it.
@@ -169,35 +163,6 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     if name not in used:
         logger.warning(_DOUBT, owner.__name__, name)
     return False
-
-
-def _calls_inherited(method: object, others: Iterable[type], name: str) -> bool:
-    """Tell whether a method has `super().name`, or `Base.name` for one of some other classes."""
-    bases = {one.__name__ for one in others if hasattr(one, name)}
-    for code in _code_of(method):
-        steps = [one for one in dis.get_instructions(code) if one.opname not in _FILLERS]
-        super_lines = {_line_of(one) for one in steps if one.argval == "super"}
-        for before, step in pairwise(steps):
-            # Before Python 3.12, `super` is called as any other function is.
-            is_super = before.opname == "CALL" and _line_of(before) in super_lines
-            if step.argval != name or step.opname not in _LOADS_ATTRIBUTE:
-                continue
-            if is_super or step.opname == "LOAD_SUPER_ATTR" or before.argval in bases:
-                return True
-    return False
-
-
-def _line_of(step: dis.Instruction) -> int | None:
-    return step.positions.lineno if step.positions else None
-
-
-def _code_of(member: Any) -> Iterator[CodeType]:
-    """Yield the code of a method, and that of the functions within it."""
-    code = attribute(inspect.unwrap(attribute(member, "fget") or member), "__code__") or member
-    if isinstance(code, CodeType):
-        yield code
-        for inner in code.co_consts:
-            yield from _code_of(inner)
 
 
 def _is_node_calling() -> bool:

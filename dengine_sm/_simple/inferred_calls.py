@@ -1,0 +1,47 @@
+"""Reads from bytecode what a method of a `SimpleStateMachine` uses.
+
+Released programs rely on this inference, so it is frozen. No plain class comes here.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+from types import CodeType
+from typing import Any
+
+from dengine_sm._base.signatures import attribute
+
+_LOADS_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+_FILLERS = ("EXTENDED_ARG", "PRECALL", "PUSH_NULL")
+
+
+def calls_inherited(method: object, others: Iterable[type], name: str) -> bool:
+    """Tell whether a method has `super().name`, or `Base.name` for one of some other classes."""
+    bases = {one.__name__ for one in others if hasattr(one, name)}
+    for code in code_of(method):
+        steps = [one for one in dis.get_instructions(code) if one.opname not in _FILLERS]
+        super_lines = {_line_of(one) for one in steps if one.argval == "super"}
+        for before, step in pairwise(steps):
+            # Before Python 3.12, `super` is called as any other function is.
+            is_super = before.opname == "CALL" and _line_of(before) in super_lines
+            if step.argval != name or step.opname not in _LOADS_ATTRIBUTE:
+                continue
+            if is_super or step.opname == "LOAD_SUPER_ATTR" or before.argval in bases:
+                return True
+    return False
+
+
+def _line_of(step: dis.Instruction) -> int | None:
+    return step.positions.lineno if step.positions else None
+
+
+def code_of(member: Any) -> Iterator[CodeType]:
+    """Yield the code of a method, and that of the functions within it."""
+    code = attribute(inspect.unwrap(attribute(member, "fget") or member), "__code__") or member
+    if isinstance(code, CodeType):
+        yield code
+        for inner in code.co_consts:
+            yield from code_of(inner)
