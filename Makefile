@@ -43,6 +43,7 @@ test-slow: $(INSTALLED)
 # `make test-python PYTHON=python3.14 VENV=.venv-3.14`.
 test-python: $(INSTALLED)
 	$(PYTEST) -m 'not slow' tests/application tests/connect/test_connect.py \
+	  tests/test_plain.py tests/test_simple_names.py \
 	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _doors)
 
 # Compiles what the tests import; otherwise every worker does, at the same time.

@@ -371,6 +371,42 @@ class StateMachine(Protocol):
 
 
 @runtime_checkable
+class PlainStateMachine(Protocol):
+    """A state machine in four methods, which needs no base class.
+
+    The node calls the class at each start, with keywords only. It passes `options` if the backend
+    has options, and an empty `directory` if a parameter has that name and no default. Every other
+    parameter needs a default. It then calls these four methods in one thread, and no others.
+
+    The class may also set `readable_formats`, `same_commands_as`, `needs_serve` and
+    `has_reproducible_snapshots`; see `BaseStateMachine`. Each instance gets a copy of a list, dict
+    or set in the class body, unless the name is in capitals. The rules of `SimpleStateMachine` with
+    `strict=True` apply; that base class adds `entry`, `loaded_format`, `close` and reads by key.
+    """
+
+    # The loader checks it. No annotation lets pyright accept it both with and without `ClassVar`.
+    if not TYPE_CHECKING:
+        snapshot_format: str
+        """Its name and version, such as `wallet/1`, as a class attribute."""
+
+    def apply(self, command: bytes, /) -> bytes | None:
+        """Execute a command and return the answer, or raise `Rejected` before any change."""
+        ...
+
+    def query(self, query: bytes, /) -> bytes:
+        """Answer a query, and change nothing."""
+        ...
+
+    def save(self, path: Path, /) -> None:
+        """Write the whole state into the new file `path`."""
+        ...
+
+    def load(self, path: Path, /) -> None:
+        """Fill the empty state from a saved file."""
+        ...
+
+
+@runtime_checkable
 class SupportsGetMany(Protocol):
     """A machine that reads several keys at once. Without it, such a read may pause applying."""
 

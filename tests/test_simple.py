@@ -241,8 +241,8 @@ def test_init_gets_the_directory_only_if_it_asks(start):
 
 
 def test_a_call_without_a_directory_points_to_connect():
-    with pytest.raises(TypeError, match=r"needs a directory.*connect\(Sum, directory\)"):
-        Sum()
+    with pytest.raises(TypeError, match=r"needs a directory.*connect\(InFile, directory\)"):
+        InFile()
 
 
 @pytest.mark.parametrize("method", ["__init__", "load"])

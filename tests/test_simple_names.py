@@ -1,5 +1,6 @@
 """The names of a `SimpleStateMachine` are its author's, also those that the contract has."""
 
+import copy
 import dataclasses
 import gc
 import io
@@ -8,15 +9,25 @@ import pickle
 import sqlite3
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
 
 import attrs
 import pytest
 from typing_extensions import override
 
-from dengine_sm import Entry, NodeBuilder, NodeConfig, QueryError, SimpleStateMachine
+from dengine_sm import (
+    BaseStateMachine,
+    Entry,
+    NodeBuilder,
+    NodeConfig,
+    QueryError,
+    SimpleStateMachine,
+)
 from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._simple.boundary import adapter_of
 from dengine_sm._simple.names import _DECLARED, _READS, _UNMISTAKABLE
-from dengine_sm._simple.runner import RUNNERS
+from dengine_sm._simple.subclass import RUNNERS
 from dengine_sm.config import NodeSection
 
 SHARED = sorted({*_DECLARED} - _READS - _UNMISTAKABLE)
@@ -236,7 +247,7 @@ async def test_a_get_that_takes_no_key_is_not_the_nodes(tmp_path):
     machine.start()
 
     with pytest.raises(QueryError, match="has no method get"):
-        Capabilities.of(machine, "queue").get(b"key")
+        Capabilities.of(adapter_of(machine), "queue").get(b"key")
     machine.stop()
 
 
@@ -266,3 +277,74 @@ def test_a_stopped_machine_is_freed(tmp_path):
     gc.collect()
 
     assert (key in RUNNERS, runner()) == (False, None)
+
+
+@pytest.mark.parametrize("answer", [lambda: "2031-05-02", lambda: 0, lambda: min([]), list])
+async def test_a_helper_that_only_other_code_calls_does_not_stop_the_node(tmp_path, answer):
+    names = ["next_deadline", "times", "users", "revisions", "leases", "describe_machine"]
+    cls = type("Todo", (Notes,), dict.fromkeys(names, lambda self: answer()))
+
+    assert await live_through(cls, tmp_path, b"a") == {"calls": ["a"]}
+
+
+async def test_a_deadline_that_may_be_the_authors_is_due_once(tmp_path):
+    adapter = adapter_of(type("Todo", (Notes,), {"next_deadline": lambda self: 50})(tmp_path))
+    adapter.start()
+
+    before = adapter.next_deadline()
+    await adapter.apply_chunk([Entry(1, 1, 0, 50, b"")])
+
+    assert (before, adapter.next_deadline()) == (50, None)
+    adapter.stop()
+
+
+async def test_an_inherited_method_uses_the_contracts_names(tmp_path):
+    class Timed(BaseStateMachine):
+        async def flush_async(self):
+            await super().flush_async()
+            self.calls.append("timed")
+
+    class Cache(Notes, Timed):
+        def flush(self):
+            self.calls.append("emptied")
+
+    (machine := Cache(tmp_path)).start()
+    await machine.flush_async()
+    await adapter_of(machine).flush_async()
+
+    assert machine.calls == ["timed", "timed"]
+    machine.stop()
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+async def test_a_copy_has_what_the_node_gives_its_original(tmp_path, duplicate):
+    class Drafting(Notes):
+        def apply(self, command):
+            draft = duplicate(self)
+            draft.close()
+            self.calls += [draft.entry.data.decode(), draft.directory == self.directory]
+
+        def load(self, path):
+            super().load(path)
+            self.loaded = duplicate(self).loaded_format
+
+    state = await live_through(Drafting, tmp_path, b"a")
+
+    assert state == {"calls": ["a", True], "loaded": "notes/1"}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "is_warned"),
+    [(int, True), ("list[str]", True), (Path, False), ("str | os.PathLike", False), (Any, False)],
+)
+def test_a_parameter_that_gets_the_directory_by_mistake_is_named(
+    tmp_path, caplog, annotation, is_warned
+):
+    class Seats(Notes):
+        def __init__(self, limit):
+            pass
+
+    Seats.__init__.__annotations__ = {"limit": annotation}
+    Seats(tmp_path)
+
+    assert ("Seats.__init__ gets the machine's directory as limit" in caplog.text) == is_warned

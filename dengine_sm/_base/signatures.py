@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Any, TypeVar, cast
@@ -47,6 +48,24 @@ def attribute(owner: object, name: str) -> Any:
         return None
 
 
+def class_of(owner: object) -> type:
+    """Return the class of an object; for an adapter, that of the author's object in it."""
+    return (attribute(owner, "__dict__") or {}).get("__adapted_class__") or type(owner)
+
+
+def signature_of(function: Method, *, resolves: bool = False) -> inspect.Signature:
+    """Return a signature, even if an annotation names what only a type checker imports.
+
+    From Python 3.14 on, the annotations are text; with `resolves`, only those that fail are.
+    """
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        format = Format.FORWARDREF if resolves else Format.STRING
+        return inspect.signature(function, annotation_format=format)
+    return inspect.signature(function)
+
+
 def stubs_in(owner: object, *protocols: type) -> list[str]:
     """Return the methods that an object only inherits from protocols; they return None."""
     return [
@@ -73,7 +92,7 @@ def mismatches(expected: Method, method: Any) -> list[str]:
     keywords = {one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
     signature: object = "an unknown signature"
     try:
-        signature = observed = inspect.signature(method)
+        signature = observed = signature_of(method)
         observed.bind(*positional, **keywords)
     except (TypeError, ValueError):
         shown = ", ".join([*positional, *(["*", *keywords] if keywords else [])])
@@ -84,7 +103,7 @@ def mismatches(expected: Method, method: Any) -> list[str]:
 def _may_return_awaitable(method: Method) -> bool:
     """Recognize a decorated coroutine function, a forwarder, and an annotated awaitable."""
     try:
-        signature = inspect.signature(method)
+        signature = signature_of(method, resolves=True)
     except (TypeError, ValueError):
         return False
     returned = str(signature.return_annotation)

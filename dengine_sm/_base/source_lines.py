@@ -9,14 +9,14 @@ from contextlib import suppress
 from traceback import walk_tb
 from types import FrameType
 
-from dengine_sm._base.signatures import attribute
+from dengine_sm._base.signatures import attribute, class_of
 
 _NOT_PLUGINS = {"dengine_sm", "pluggy", "attr", *sys.stdlib_module_names}
 
 
 def defined_at(owner: object, name: str) -> str:
     """Return ` (file:line)` of a plugin's method, or else of its class; empty if unknown."""
-    for one in (attribute(owner, name), *type(owner).__mro__):
+    for one in (attribute(owner, name), *class_of(owner).__mro__):
         if _package(attribute(one, "__module__")) not in _NOT_PLUGINS:
             with suppress(OSError, TypeError, ValueError, SyntaxError):  # it has no source
                 source = inspect.unwrap(one)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable
 from types import MethodType
 from typing import Any
 
 from dengine_sm._base.deprecation import Arguments, removal, warn
+from dengine_sm._base.signatures import signature_of
 
 _NONE: Any = object()
 _DECLARED = ("durability", "limits", "keeps_state_in_memory", "detects_damage")
@@ -106,10 +106,14 @@ def of_backend(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
 
 def _needs_two(factory: Callable[..., Any] | None) -> bool:
     try:
-        parameters = inspect.signature(factory).parameters.values() if factory else ()
+        parameters = signature_of(factory).parameters.values() if factory else ()
     except (TypeError, ValueError):
         return False
-    return sum(p.default is p.empty and p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters) == 2
+    if sum(p.default is p.empty and p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters) != 2:
+        return False
+    from dengine_sm._simple.plain import plain_class_of
+
+    return plain_class_of(factory) is None
 
 
 def of_node(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:

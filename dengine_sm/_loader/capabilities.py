@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from dengine_sm._base.signatures import (
     ONLY_A_STUB,
     attribute,
+    class_of,
     methods_of,
     mismatches,
     offered,
@@ -130,7 +131,7 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
     broken: list[str] = []
     ignored: list[str] = []
     for protocol in (*_STRICT, *_LENIENT):
-        is_strict = protocol in _STRICT or protocol in type(machine).__mro__
+        is_strict = protocol in _STRICT or protocol in class_of(machine).__mro__
         for name in methods_of(protocol):
             if callable(method := attribute(machine, name)):
                 (broken if is_strict else ignored).extend(

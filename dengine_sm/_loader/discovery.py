@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import difflib
+import inspect
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,6 +25,7 @@ from dengine_sm._base.installation import (
     installed_entry_points,
     metadata_path,
 )
+from dengine_sm._base.signatures import signature_of
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.version import VERSION
 from dengine_sm._loader import hooks
@@ -171,6 +174,7 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
     manager.add_hookspecs(hooks)
     try:
         plugin = point.load()
+        _skip_annotations(plugin)
         manager.register(plugin, name=point.name)
         manager.check_pending()  # refuses misspelt hooks
         plugs = [plug for returned in getattr(manager.hook, hook)() for plug in returned]
@@ -190,6 +194,15 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
         names = ", ".join(map(repr, sorted(hidden - old)))
         raise error(f"{where} registers {names}, expected an entry point of that name for each")
     return [plug for plug in plugs if plug.name in {point.name, *hidden}]
+
+
+def _skip_annotations(plugin: object) -> None:
+    """Give pluggy the signatures of a plugin's hooks, or it would evaluate their annotations."""
+    for name in dir(plugin) if sys.version_info >= (3, 14) else ():
+        member = inspect.getattr_static(plugin, name, None)
+        hook = member.__func__ if isinstance(member, classmethod | staticmethod) else member
+        if inspect.isfunction(hook) and hasattr(hook, f"{GROUP}_impl"):
+            vars(hook)["__signature__"] = signature_of(hook)
 
 
 def _distribution(point: EntryPoint) -> str:

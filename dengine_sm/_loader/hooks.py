@@ -12,7 +12,7 @@ import pluggy
 
 from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm.backup import BackupTarget
-from dengine_sm.contract import OLDEST_CONTRACT_VERSION, StateMachine, Survives
+from dengine_sm.contract import OLDEST_CONTRACT_VERSION, PlainStateMachine, StateMachine, Survives
 from dengine_sm.log.contract import CommitLog
 
 GROUP = "dengine_sm"
@@ -32,8 +32,11 @@ class Backend:
 
     name: str
     """What users write in the configuration: the name of the entry point."""
-    factory: Callable[..., StateMachine]
-    """Called with a directory, and with the options if there are any; touches nothing (START-1)."""
+    factory: Callable[..., StateMachine | PlainStateMachine]
+    """Called with a directory, and with the options if there are any; touches nothing (START-1).
+
+    A plain class is called at each start instead, with keywords; see `PlainStateMachine`.
+    """
     survives: Survives = attrs.field(default=Survives.NOTHING, converter=Survives)
     """What the stored state survives."""
     options: type = NoOptions
@@ -49,7 +52,9 @@ class Backend:
 
     def create(self, directory: Path, options: Any) -> StateMachine:
         """Construct a machine."""
-        return self.factory(directory, *(() if self.options is NoOptions else (options,)))
+        from dengine_sm._simple.boundary import construct  # a plugin's import does without it
+
+        return construct(self.factory, directory, *([] if self.options is NoOptions else [options]))
 
 
 class LocalServers(Protocol):

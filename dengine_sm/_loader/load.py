@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._base.signatures import attribute
+from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._loader.capabilities import engine_of
 from dengine_sm._loader.discovery import find, installed_spelling
@@ -17,6 +17,12 @@ from dengine_sm._loader.options import structure_options
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_instance, check_log
 from dengine_sm._loader.trial_run import check_machine
+from dengine_sm._simple.boundary import (
+    adapter_of,
+    construct,
+    is_plain_object,
+)
+from dengine_sm._simple.plain import plain_class_of
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import (
     CONTRACT_VERSION,
@@ -83,15 +89,17 @@ def _checked(source: MachineSource) -> MachineSource:
 def given_machine(machine: Any, section: StateMachineSection) -> MachineSource:
     """Check a state machine that the program gives: a class, a function or an instance."""
     is_instance = not isinstance(machine, type) and (
-        hasattr(machine, "apply_chunk") or not callable(machine)
+        hasattr(machine, "apply_chunk") or is_plain_object(machine) or not callable(machine)
     )
     name = (
-        type(machine).__name__ if is_instance else getattr(machine, "__qualname__", repr(machine))
+        class_of(machine).__name__
+        if is_instance
+        else getattr(plain_class_of(machine) or machine, "__qualname__", repr(machine))
     )
     if section != StateMachineSection():
         logger.warning("[state_machine] has no effect: the program has chosen %s", name)
     if is_instance:
-        check_instance(name, machine)
+        check_instance(name, machine := adapter_of(machine))
         return MachineSource(name, lambda _: machine, Survives.NOTHING, is_one_instance=True)
     declared = attribute(machine, "survives")
     survives = next((one for one in Survives if declared in (one, one.value)), Survives.NOTHING)
@@ -108,7 +116,7 @@ def machine_on_storage(
     if named in _DEFAULT_STORAGE:
         named = ""
     elif (other := find(Backend, named)).on_engine is not None:  # such as its own entry point
-        if len({format_of(one.factory(Path())) for one in (application, other)}) > 1:
+        if len({format_of(construct(one.factory, Path())) for one in (application, other)}) > 1:
             logger.warning("backend %r has no effect: the program has chosen %s", named, name)
         named = ""
     if named and section.storage not in ("", named):

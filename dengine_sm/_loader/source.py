@@ -13,6 +13,9 @@ from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._loader.structure import check_can_install
 from dengine_sm._loader.traits import traits_of
+from dengine_sm._simple.boundary import (
+    adapted,
+)
 from dengine_sm.contract import SnapshotMetadata, StateMachine, Survives, destroy_method
 from dengine_sm.files import remove_directory
 from dengine_sm.storage._identity import create_identity, identity_of, states_under
@@ -29,7 +32,7 @@ class MachineSource:
 
     name: str
     """Of the backend, or of the class."""
-    create: Callable[[Path], StateMachine]
+    create: Callable[[Path], StateMachine] = attrs.field(converter=adapted)
     survives: Survives
     is_one_instance: bool = False
     """Whether `create` returns the same machine each time."""

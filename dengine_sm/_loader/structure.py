@@ -6,7 +6,14 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
+from dengine_sm._base.signatures import (
+    ONLY_A_STUB,
+    attribute,
+    class_of,
+    methods_of,
+    mismatches,
+    stubs_in,
+)
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm._loader.capabilities import check_capabilities
 from dengine_sm.contract import StateMachine
@@ -134,7 +141,7 @@ def _warn_of_stubs(owner: object, *protocols: type) -> None:
     if stubs := stubs_in(owner, *protocols):
         logger.warning(
             "%s%s inherits only the protocol's stub, which does nothing, for: %s",
-            *(type(owner).__name__, defined_at(owner, ""), ", ".join(stubs)),
+            *(class_of(owner).__name__, defined_at(owner, ""), ", ".join(stubs)),
         )
 
 

@@ -23,6 +23,10 @@ from dengine_sm._base.threads import awaited
 from dengine_sm._loader.capabilities import length_of
 from dengine_sm._loader.source import format_of, install_into
 from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
+from dengine_sm._simple.boundary import (
+    authors_object,
+)
+from dengine_sm._simple.plain import PlainAdapter
 from dengine_sm.contract import (
     Entry,
     LogId,
@@ -321,9 +325,11 @@ def _indices(results: Any) -> list[int]:
 
 def _share_state(used: StateMachine, new: StateMachine) -> bool:
     """Tell whether two machines have one log id, or one container that commands would fill."""
-    names = {name for owner in (new, *type(new).__mro__) for name in getattr(owner, "__dict__", ())}
+    pair = authors_object(used), authors_object(new)
+    owners = [] if isinstance(new, PlainAdapter) else type(pair[1]).__mro__  # it checks its class
+    names = {name for owner in (pair[1], *owners) for name in getattr(owner, "__dict__", ())}
     for name in names - {"readable_formats", "same_commands_as"}:
-        one, other = (inspect.getattr_static(machine, name, None) for machine in (used, new))
+        one, other = (inspect.getattr_static(machine, name, None) for machine in pair)
         if one is other and isinstance(one, dict | list | set) and not one and name[:2] != "__":
             return True
     with suppress(Exception):

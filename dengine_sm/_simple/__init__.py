@@ -8,18 +8,30 @@ fills from a snapshot and the log, so no file that a crash has left is ever read
 from __future__ import annotations
 
 import inspect
+import re
 from abc import ABCMeta
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import partial
+from copy import deepcopy
+from functools import wraps
+from os import PathLike
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, TypeVar, cast, overload
 
-from dengine_sm._base.threads import in_thread
+import attrs
+
+from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.signatures import methods_of, signature_of
 from dengine_sm._loader.traits import CUSTOM
-from dengine_sm._simple.names import class_attributes, share_names
-from dengine_sm._simple.runner import RUNNERS, Runner, violation
-from dengine_sm._simple.thread import Reply
+from dengine_sm._simple import sqlite
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm._simple.definition import (
+    SURVIVES_NOTHING,
+    containers_in,
+    method_findings,
+    violation,
+)
+from dengine_sm._simple.names import SubclassAdapter, class_attributes, share_names
+from dengine_sm._simple.subclass import RUNNERS, SubclassRunner, runner_of, supplied_to
 from dengine_sm.contract import (
     ApplyResult,
     BaseStateMachine,
@@ -28,31 +40,107 @@ from dengine_sm.contract import (
     SnapshotMetadata,
     Survives,
 )
-from dengine_sm.errors import QueryError
-from dengine_sm.snapshots import checksum_of
 
-_METHODS = {"apply": "command", "query": "query", "save": "path", "load": "path"}
+T = TypeVar("T")
+S = TypeVar("S", bound="SimpleStateMachine")
+
+_MAY_BE_PATH = re.compile(r"path|dir|folder|\b(any|object)\b", re.IGNORECASE)
+_NO_PATH = (
+    "%s.__init__ gets the machine's directory as %s, although that is annotated as %s. Give that "
+    "parameter a default, or name it directory"
+)
+
+
+class _NoDirectoryError(TypeError, AttributeError):
+    """A plain object lacks what a node gives. Until 0.6.0, creating one raised `TypeError`."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"{name}() needs a directory for this: use dengine_sm.connect({name}, directory), or "
+            f"dengine_sm.without_node({name}, directory) in a unit test"
+        )
+
+
+class _Directory:
+    """`self.directory`, unless the author has an attribute of that name."""
+
+    def __get__(self, machine: object, owner: type) -> Path:
+        if machine is not None:
+            if directory := supplied_to(machine).get("directory"):
+                return Path(directory)
+            if runner := runner_of(machine):
+                return runner.directory
+        raise _NoDirectoryError(owner.__name__)
+
+
+class _LoadedFormat:
+    """`self.loaded_format`. A plain object loads the files of its own version by default."""
+
+    def __get__(self, machine: BaseStateMachine | None, owner: type) -> str:
+        if machine is None:
+            return ""
+        return runner.loaded_format if (runner := runner_of(machine)) else machine.snapshot_format
+
+
+class _Inherited(BaseStateMachine):
+    """Runs the base class's methods on the adapter, because they use names such as `flush`."""
+
+    directory: Path = cast("Path", _Directory())
+    _newest_snapshot: Any = property(
+        lambda self: _adapter(self)._newest_snapshot,
+        lambda self, metadata: setattr(_adapter(self), "_newest_snapshot", metadata),
+    )
+
+
+def _on_adapter(method: Callable[..., Any]) -> Callable[..., Any]:
+    def call(self: object, *args: Any, **kwargs: Any) -> Any:
+        return method(_adapter(self), *args, **kwargs)
+
+    async def call_async(self: object, *args: Any, **kwargs: Any) -> Any:
+        return await call(self, *args, **kwargs)
+
+    return wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
+
+
+for _name, _method in methods_of(BaseStateMachine).items():
+    setattr(_Inherited, _name, _on_adapter(_method))
 
 
 class _InitAtStart(ABCMeta):
-    """Leaves `__init__` to `start`, so that it may open files and thread-bound connections."""
+    """Given a directory, leaves `__init__` to `start`, so that it may open files in that thread."""
 
+    @overload
+    def __call__(cls, directory: Path | None, *args: Any, **kwargs: Any) -> Any: ...
+    @overload
+    def __call__(cls: type[T], **kwargs: Any) -> T: ...
     def __call__(cls, directory: Path | None = None, *args: Any, **kwargs: Any) -> Any:
-        if directory is None:
+        if directory is None and not args:
+            _initialize(machine := object.__new__(cast("Any", cls)), (), kwargs)
+            return machine
+        if not isinstance(directory, str | PathLike):
             raise TypeError(
-                f"{cls.__name__}() needs a directory, and has no state until it is started: "
-                f"use dengine_sm.connect({cls.__name__}, directory), also in a test"
+                f"{cls.__name__}() takes its first positional argument for a directory, observed "
+                f"{type(directory).__name__}; pass other arguments by keyword"
             )
         return _construct(cast("type[SimpleStateMachine]", cls), Path(directory), args, kwargs)
 
+    def mro(cls) -> list[type]:
+        """Let `_Inherited` hide `BaseStateMachine` alone, and no mixin that derives from that."""
+        order = [one for one in super().mro() if one is not _Inherited]
+        order.insert(order.index(BaseStateMachine), _Inherited)
+        return order
 
-class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
+
+class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
     """A state machine in four plain methods: `apply`, `query`, `save` and `load`.
 
-    `__init__` creates the empty state. It runs at each start, not when the class is called, and
-    takes either no arguments, or the directory and any options. All these methods run in one
-    thread, one call at a time, so they need no lock. So do `get`, `get_many`, `len` and
-    `scan_prefix`, if a subclass has them.
+    `__init__` creates the empty state. A node runs it at each start, with either no arguments,
+    or the directory and any options. All these methods run in one thread, one call at a time, so
+    they need no lock. So do `get`, `get_many`, `len` and `scan_prefix`, if a subclass has them.
+
+    `Wallet()` and `Wallet(limit=3)` build a plain object for a unit test, which may assign `entry`
+    and `loaded_format`; `without_node` also gives it a directory. `Wallet(directory)` builds a
+    whole `StateMachine`, which has no state until it is started.
 
     The state may be in memory, or in files in `self.directory`. That directory is empty at each
     start: the node loads the newest snapshot, and replays the log after it. So the files need no
@@ -76,7 +164,7 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
 
     __traits__ = CUSTOM
     has_key_value_commands: bool | None = False
-    loaded_format: str = ""
+    loaded_format: str = cast("str", _LoadedFormat())
     """In `load`, the `snapshot_format` of the code that saved the file."""
 
     def apply(self, command: bytes) -> bytes | None:
@@ -105,14 +193,29 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
 
     def close(self) -> None:
         """Release what the state holds; by default, attributes that are `sqlite3` connections."""
-        RUNNERS[id(self)].close()
+        if runner := RUNNERS.get(id(self)):
+            runner.close()
+        else:
+            sqlite.close_all(self)
 
     @property
     def entry(self) -> Entry:
         """In `apply`, the log entry of the command, with its index, time and format."""
-        return RUNNERS[id(self)].present_entry()
+        if runner := runner_of(self):
+            return runner.present_entry()
+        entry: Entry | None = supplied_to(self).get("entry")
+        if entry is None:
+            raise AttributeError(
+                "self.entry exists only in apply on a node; in a unit test, first assign "
+                'machine.entry = Entry(index=1, term=1, time_ms=0, elapsed_ms=0, data=b"")'
+            )
+        return entry if entry.format else attrs.evolve(entry, format=self.snapshot_format)
 
-    # The rest is the contract.
+    @entry.setter
+    def entry(self, entry: Entry) -> None:
+        if runner_of(self) or not isinstance(entry, Entry):
+            raise AttributeError("self.entry is the log's; only a unit test may assign an Entry")
+        supplied_to(self)["entry"] = entry
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -122,129 +225,112 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     def __init__(self, directory: Path | None = None) -> None:
         pass  # `self.directory` is set already, so a subclass need not call this
 
+    # The rest is the contract, for programs that call or override it. A node calls the adapter.
+
     def start(self) -> None:
         """Create the empty state."""
-        runner = RUNNERS[id(self)]
-        if runner.thread.failure is not None:
-            self.stop()
-        if not runner.thread.is_started:
-            runner.last, self._newest_snapshot = LogId.ZERO, None
-            runner.constructed = set(vars(self))
-            runner.thread.start()
-            try:
-                runner.thread.call(partial(runner.create_state, class_attributes(type(self))))
-            except BaseException:
-                with suppress(Exception):  # `close` may miss what `__init__` did not reach
-                    self.stop()
-                raise
+        Adapter.start(_adapter(self))
 
     def stop(self) -> None:
         """Discard the state."""
-        runner = RUNNERS[id(self)]
-        runner.thread.stop(runner.discard_state)
+        Adapter.stop(_adapter(self))
 
     def is_running(self) -> bool:
         """Tell whether the machine is started, and has not failed."""
-        thread = RUNNERS[id(self)].thread
-        return thread.is_started and thread.failure is None
+        return Adapter.is_running(_adapter(self))
 
     def last_applied(self) -> LogId:
         """Return the id of the last entry applied, without waiting for the thread."""
-        return _running(self).last
+        return Adapter.last_applied(_adapter(self))
 
     def flush(self) -> None:
         """Do nothing: the log and the snapshots are durable."""
-        _running(self)
+        Adapter.flush(_adapter(self))
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Call `apply` for each entry that has a command."""
-        runner = RUNNERS[id(self)]
-        return await runner.thread.run(partial(runner.apply_all, chunk))
+        return await Adapter.apply_chunk(_adapter(self), chunk)
 
     def handle_query(self, query: bytes) -> bytes:
         """Call `query` between two chunks."""
-        runner = RUNNERS[id(self)]
-        return runner.thread.call(partial(runner.answer, query))
+        return Adapter.handle_query(_adapter(self), query)
 
     def get(self, key: bytes) -> bytes | None:
         """Raise `QueryError`; a subclass that has keys may return their values."""
-        _running(self)
-        raise QueryError(f"{type(self).__name__} has no method get: expected a query")
+        return Adapter.get(_adapter(self), key)
 
     def len(self) -> int:
         """Return 0; a subclass may count its items, for the node's status, which waits for it."""
-        _running(self)
-        return 0
+        return Adapter.len(_adapter(self))
 
     async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
-        """Call `save`; its place in the thread's queue pins the state (SNAP-1)."""
-        runner = RUNNERS[id(self)]
-        await runner.thread.run(partial(runner.save, new_snapshot_dir / "state"))
-        return await in_thread(checksum_of, new_snapshot_dir)
+        """Call `save`."""
+        return await Adapter.generate_snapshot_data(_adapter(self), new_snapshot_dir, last_included)
 
     async def apply_snapshot_from_file(
         self, metadata: SnapshotMetadata, snapshot_path: Path
     ) -> None:
         """Call `load`; if that fails, the state is empty again."""
-        runner = RUNNERS[id(self)]
-        await runner.thread.run(partial(runner.load, metadata, snapshot_path))
+        await Adapter.apply_snapshot_from_file(_adapter(self), metadata, snapshot_path)
 
 
-def begin_query(
-    handle_query: Any, query: bytes, reply: Reply, is_wanted: Callable[[], bool]
-) -> None:
-    """Queue a query for the thread of a machine, given a method for which `has_thread` holds."""
-    runner = RUNNERS[id(handle_query.__self__)]
-    runner.thread.begin(lambda: runner.answer(query) if is_wanted() else None, reply)
+def without_node(cls: type[S], directory: Path, /, *args: Any, **kwargs: Any) -> S:
+    """Build a plain object of a `SimpleStateMachine` that keeps files, for a unit test.
+
+    Its methods run in the caller's thread, and its `sqlite3` connections are neither committed nor
+    rolled back for it. `close()` closes them.
+
+    Args:
+        cls: the subclass.
+        directory: becomes `self.directory`, already in `__init__`; it must exist.
+        *args: for `__init__`, after the directory, such as a backend's options.
+        **kwargs: for `__init__`.
+    """
+    if SimpleStateMachine not in getattr(cls, "__mro__", ()):
+        raise TypeError(f"expected a subclass of SimpleStateMachine, observed {cls!r:.80}")
+    machine = object.__new__(cls)
+    supplied_to(machine)["directory"] = directory
+    _initialize(machine, _arguments(cls, Path(directory), args, kwargs), kwargs)
+    return machine
 
 
-def has_thread(handle_query: object) -> bool:
-    """Tell whether a machine's `handle_query` would only wait for the machine's thread."""
-    return getattr(handle_query, "__func__", None) is SimpleStateMachine.handle_query
+def _adapter(machine: object) -> Adapter:
+    if (runner := runner_of(machine)) is None:
+        name = type(machine).__name__
+        raise TypeError(f"{name}() is a plain object; only {name}(directory) has this method")
+    return SubclassAdapter(runner)
 
 
-def _running(machine: SimpleStateMachine) -> Runner:
-    runner = RUNNERS[id(machine)]
-    runner.thread.require_running()
-    return runner
-
-
-def _construct(
-    cls: type[SimpleStateMachine], directory: Path, args: Sequence[Any], kwargs: dict[str, Any]
-) -> SimpleStateMachine:
-    if findings := _findings(cls):
+def _construct(cls: type[S], directory: Path, args: Sequence[Any], kwargs: dict[str, Any]) -> S:
+    findings = method_findings(cls, SimpleStateMachine)
+    if cls.survives is not Survives.NOTHING:
+        findings.append(SURVIVES_NOTHING)
+    if findings:
         raise violation(cls, *findings)
     machine = object.__new__(cls)
-    runner = Runner(machine, directory, lambda one: cls.__init__(one, *args, **kwargs))
-    if args or _takes_directory(cls.__init__):
-        args = (runner.attributes["directory"], *args)
+    runner = SubclassRunner(machine, directory, lambda one: _initialize(one, args, kwargs))
+    args = _arguments(cls, runner.directory, args, kwargs)
     share_names(machine)
     return machine
 
 
-def _takes_directory(init: Callable[..., None]) -> bool:
-    """Tell whether the first parameter is for the directory, and not, say, a dataclass's field."""
-    return any(
-        first.kind in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD)
-        and (first.default is first.empty or first.name == "directory")
-        for first in [*inspect.signature(init).parameters.values()][1:2]
-    )
+def _initialize(machine: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+    for name, value in containers_in(class_attributes(type(machine))).items():
+        if name not in vars(machine):
+            setattr(machine, name, deepcopy(value))
+    type(machine).__init__(machine, *args, **kwargs)
 
 
-def _findings(cls: type[SimpleStateMachine]) -> list[str]:
-    """Return what is wrong with the definition of a subclass."""
-    findings = []
-    for name, argument in _METHODS.items():
-        method, expected = getattr(cls, name), f"expected def {name}(self, {argument})"
-        if method is getattr(SimpleStateMachine, name) or not callable(method):
-            findings.append(f"{name}: missing, {expected}")
-        elif inspect.iscoroutinefunction(method):
-            findings.append(f"{name}: is async, {expected}")
-        elif inspect.isfunction(inspect.getattr_static(cls, name)):
-            try:
-                inspect.signature(method).bind(cls, argument)
-            except TypeError:
-                findings.append(f"{name}: takes {inspect.signature(method)}, {expected}")
-    if cls.survives is not Survives.NOTHING:
-        findings.append("survives: expected none, because every start rebuilds the state")
-    return findings
+def _arguments(
+    cls: type[S], directory: Path, args: Sequence[Any], kwargs: dict[str, Any]
+) -> Sequence[Any]:
+    """Put the directory first, unless the first parameter is, say, a dataclass's field."""
+    first = next(iter([*signature_of(cls.__init__).parameters.values()][1:]), None)
+    if first is None or first.kind > first.POSITIONAL_OR_KEYWORD or first.name in kwargs:
+        return (directory, *args) if args else ()
+    if not (args or first.default is first.empty or first.name == "directory"):
+        return ()
+    annotation = inspect.formatannotation(first.annotation).strip("'")
+    if not (first.annotation is first.empty or _MAY_BE_PATH.search(f"{first.name} {annotation}")):
+        warn_once("dengine_sm.node", _NO_PATH, cls.__name__, first.name, annotation)
+    return (directory, *args)

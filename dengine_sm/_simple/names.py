@@ -1,7 +1,8 @@
 """Keeps the author's names apart from the contract's, such as a cache's own `flush`.
 
-Each name that the two could share has two meanings. This package's code gets the contract's, except
-in the machine's thread, where it only calls the author's methods. All other code gets the author's.
+Only subclasses of `SimpleStateMachine` come here. The adapter has the contract's meaning of a name,
+and the machine has the author's. Released programs rely on the rule that tells an override from an
+author's own method, so that rule is frozen.
 """
 
 from __future__ import annotations
@@ -14,17 +15,21 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import attribute, methods_of, mismatches
 from dengine_sm._loader.capabilities import OPTIONAL_METHODS
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm._simple.definition import DECLARATIONS
 from dengine_sm._simple.inferred_calls import calls_inherited, code_of
-from dengine_sm._simple.runner import RUNNERS, Runner
+from dengine_sm._simple.runner import Runner
+from dengine_sm._simple.subclass import RUNNERS, SubclassRunner
 from dengine_sm.contract import StateMachine, SupportsGetMany
 
 _MISSING: Any = object()
 _REQUIRED = methods_of(StateMachine)
 _DECLARED = {**OPTIONAL_METHODS, **_REQUIRED, "get_multi": SupportsGetMany.get_many}
 _ALWAYS_SHARED = {*_REQUIRED, "query", "handle_query"}
-_VALUES = {"directory", "loaded_format", "_newest_snapshot"}
+_VALUES = {"directory", "loaded_format"}
 _READS = {"query", "get", "get_many", "get_multi", "len", "scan_prefix"}
 """A subclass writes these for the node, which calls them in the machine's thread."""
 _COROUTINES = {"apply_chunk", "generate_snapshot_data", "apply_snapshot_from_file"}
@@ -33,7 +38,14 @@ _DISPENSABLE = {*_REQUIRED, "prepare"}
 """The node needs no subclass's version of these, unless that is a read or unmistakable."""
 _DOUBT = (
     "%s.%s has the name of a method of the contract. The node takes it for the machine's own, and "
-    "does not call it. Rename it, or mark it with @typing.override if the node should call it"
+    "does not call it. Rename it, or mark it with @typing.override (typing_extensions.override "
+    "on Python 3.11) if the node should call it"
+)
+_NO_ANSWER = {"next_deadline": None, "times": (0, 0), "users": None}
+"""A node calls these unasked. It gets this value if the method turns out to be the author's own."""
+_MISTAKEN = (
+    "%s.%s has the name of a method of the contract, so the node calls it, but it %s. The node "
+    "ignores that. Rename the method"
 )
 
 logger = logging.getLogger("dengine_sm.node")
@@ -51,31 +63,37 @@ class _SharedName:
     def __init__(self, cls: type, name: str, for_node: type | None) -> None:
         self._cls, self._name, self._for_node = cls, name, for_node
         self.own = vars(cls).get(name, _MISSING)
-        first = next(filter(_is_defined, (_defined_in(one, name) for one in cls.__mro__)), None)
+        owners = [one for one in cls.__mro__ if not (name == "directory" and _is_ours(one))]
+        first = next(filter(_is_defined, (_defined_in(one, name) for one in owners)), None)
         self._storage: Any = first if inspect.isdatadescriptor(first) else None
         """The author's slot or property."""
+        self._inherited = getattr(Adapter, name, None) if _is_ours(for_node) else None
+        """The adapter's method, unless the subclass overrides it."""
+        self._may_be_own = (
+            name in _NO_ANSWER and for_node is not None and _is_guessed(cls, for_node, name)
+        )
 
     def __get__(self, machine: Any, owner: type | None = None) -> Any:
         runner, name = RUNNERS.get(id(machine)), self._name
         if machine is None or (runner and type(machine) is not self._cls):  # as through `super()`
             return self._of_class(machine, owner)
         if runner and not runner.thread.is_current:
-            if _is_node_calling():
-                return self._of_node(machine, runner)
             found = self._of_author(machine, owner, runner)
             is_read = name in _READS and callable(found) and not _is_ours(found)
             return _in_thread(runner, found) if is_read else found
         return self._of_author(machine, owner, runner)
 
-    def _of_author(self, machine: Any, owner: type | None, runner: Runner | None) -> Any:
+    def _of_author(self, machine: Any, owner: type | None, runner: SubclassRunner | None) -> Any:
         name = self._name
         if self._storage is not None:
             with suppress(AttributeError):
                 return self._storage.__get__(machine, owner)
         elif name in vars(machine):
             return vars(machine)[name]
-        if runner and name in runner.attributes:
-            return runner.attributes[name]
+        if runner and name in runner.patches:
+            return runner.patches[name]
+        if runner and name in _VALUES and (value := getattr(runner, name)):
+            return value
         return self._of_class(machine, owner)
 
     def _of_class(self, machine: Any, owner: Any) -> Any:
@@ -83,34 +101,72 @@ class _SharedName:
             return getattr(super(self._cls, owner if machine is None else machine), self._name)
         return _bound(self.own, machine, owner)
 
-    def _of_node(self, machine: Any, runner: Runner) -> Any:
-        name, cls = self._name, self._for_node
-        if name in runner.attributes:
-            return runner.attributes[name]
+    def of_node(self, adapter: SubclassAdapter) -> Any:
+        """Return what the name means in the contract."""
+        name, cls, machine, runner = self._name, self._for_node, adapter.author, adapter.runner
+        if name in runner.patches:
+            return runner.patches[name]
         if name in _READS and callable(read := vars(machine).get(name)):
             return _in_thread(runner, read)
+        if self._inherited is not None:
+            return self._inherited.__get__(adapter)
         if cls is None:
             raise AttributeError(f"{self._cls.__name__}.{name} exists only for the machine's code")
         found = _bound(_defined_in(cls, name), machine, self._cls)
+        if self._may_be_own:
+            return lambda: _answer_if_fitting(runner, name, found)
         return _in_thread(runner, found) if name in _READS and not _is_ours(cls) else found
 
     def __set__(self, machine: Any, value: object) -> None:
         runner = RUNNERS.get(id(machine))
         # A function from another thread is a test's patch, which is meant for the node too.
-        if runner and not runner.thread.is_current and (callable(value) or _is_node_calling()):
-            runner.attributes[self._name] = value
+        if runner and not runner.thread.is_current and callable(value):
+            runner.patches[self._name] = value
         elif self._storage is not None:
             self._storage.__set__(machine, value)
         else:
             vars(machine)[self._name] = value
 
     def __delete__(self, machine: Any) -> None:
-        if (runner := RUNNERS.get(id(machine))) and callable(runner.attributes.get(self._name)):
-            del runner.attributes[self._name]
+        if (runner := RUNNERS.get(id(machine))) and callable(runner.patches.get(self._name)):
+            del runner.patches[self._name]
         elif self._storage is not None:
             self._storage.__delete__(machine)
         elif vars(machine).pop(self._name, _MISSING) is _MISSING:
             raise AttributeError(self._name)
+
+
+class SubclassAdapter(Adapter):
+    """Also has a subclass's overrides and declarations, and what a program assigns to it."""
+
+    runner: SubclassRunner
+
+    def __init__(self, runner: SubclassRunner) -> None:
+        super().__init__(runner)
+        self.author = runner.machine()
+
+    def __getattr__(self, name: str) -> Any:
+        shared = vars(self.runner.cls).get(name)
+        if type(shared) is _SharedName:
+            return shared.of_node(self)
+        found = getattr(self.author, name)
+        if name in _DECLARED and not callable(found):  # such as a list of `events`
+            raise AttributeError(name)
+        return found
+
+
+class _Overridable:
+    """Hides a member of `Adapter`, because the subclass or a patch may have replaced it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, adapter: SubclassAdapter | None, owner: type) -> Any:
+        return getattr(Adapter, self._name) if adapter is None else adapter.__getattr__(self._name)
+
+
+for _name in (*_REQUIRED, "handle_query", *DECLARATIONS):
+    setattr(SubclassAdapter, _name, _Overridable(_name))
 
 
 def share_names(machine: object) -> None:
@@ -151,23 +207,54 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
         return name in _READS - _REQUIRED.keys()
     if name in _READS | _UNMISTAKABLE:
         return True
-    members = _members(one for one in cls.__mro__ if not _is_ours(one))
-    codes = [code for other, member in members if other != name for code in code_of(member)]
-    used = {word for code in codes for word in code.co_names}
-    if name not in _DISPENSABLE:
-        # Released programs rely on such a method, so it counts unless the machine may call it.
-        in_module = attribute(sys.modules.get(owner.__module__), "__dict__") or ()
-        knows_contract = "SetUsers" in {*used, *in_module} or _COROUTINES & dict(members).keys()
-        if knows_contract or not used & {name, "getattr"}:
-            return True
+    used = _names_used(cls, name)
+    # Released programs rely on such a method, so it counts unless the machine may call it.
+    if name not in _DISPENSABLE and (
+        _knows_contract(cls, owner, used) or not used & {name, "getattr"}
+    ):
+        return True
     if name not in used:
         logger.warning(_DOUBT, owner.__name__, name)
     return False
 
 
-def _is_node_calling() -> bool:
-    """Tell whether this package's code has used the attribute that calls this function."""
-    return str(sys._getframe(2).f_globals.get("__name__")).startswith("dengine_sm.")
+def _authors_members(cls: type) -> list[tuple[str, object]]:
+    return _members(one for one in cls.__mro__ if not _is_ours(one))
+
+
+def _names_used(cls: type, outside: str) -> set[str]:
+    members = [member for name, member in _authors_members(cls) if name != outside]
+    return {word for member in members for code in code_of(member) for word in code.co_names}
+
+
+def _knows_contract(cls: type, owner: type, used: set[str]) -> bool:
+    in_module = attribute(sys.modules.get(owner.__module__), "__dict__") or ()
+    has_coroutine = any(name in _COROUTINES for name, _ in _authors_members(cls))
+    return has_coroutine or "SetUsers" in {*used, *in_module}
+
+
+def _is_guessed(cls: type, owner: type, name: str) -> bool:
+    """Tell whether the node calls a method only because the machine does not seem to."""
+    is_marked = attribute(_defined_in(owner, name), "__override__")
+    return not (is_marked or _knows_contract(cls, owner, _names_used(cls, name)))
+
+
+def _answer_if_fitting(runner: Runner, name: str, method: Callable[[], Any]) -> object:
+    """Call a method that may be the author's own; withhold an outcome that would stop the node."""
+    try:
+        answer = method()
+    except Exception as exc:
+        problem = f"has raised {type(exc).__name__}"
+    else:
+        match name, answer:
+            case "next_deadline", int() | float():
+                # `apply` gets no entry without data, so a deadline that has passed may never end.
+                return answer if answer > runner.elapsed_ms else None
+            case ("next_deadline", None) | ("times", [int(), int()]) | ("users", _):
+                return tuple(answer) if name == "times" else answer
+        problem = f"has returned {type(answer).__name__}"
+    warn_once(logger.name, _MISTAKEN, runner.cls.__name__, name, problem)
+    return _NO_ANSWER[name]
 
 
 def _in_thread(runner: Runner, read: Callable[..., object]) -> Callable[..., object]:

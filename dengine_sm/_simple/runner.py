@@ -1,31 +1,25 @@
-"""Calls the four methods of a `SimpleStateMachine`, and holds all that its base class needs.
-
-None of this is stored in the machine: its attributes are the author's, whose `save` may write all
-of `vars(self)`.
-"""
+"""Calls the four methods of an author's object, and checks what they return."""
 
 from __future__ import annotations
 
 import hashlib
-import inspect
 import shutil
 import sys
-import weakref
-from collections.abc import Callable, MutableMapping, MutableSequence, MutableSet, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from dengine_sm._base.signatures import mismatches
 from dengine_sm._rejected import Rejected
 from dengine_sm._simple import sqlite
+from dengine_sm._simple.attributes import slots_of
+from dengine_sm._simple.definition import violation
 from dengine_sm._simple.thread import MachineThread
 from dengine_sm.contract import (
     ApplyResult,
-    BaseStateMachine,
     Entry,
     LogId,
     Outcome,
@@ -45,69 +39,56 @@ from dengine_sm.snapshots import combined_checksum
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
-_DECLARATIONS = {"same_commands_as", *inspect.get_annotations(BaseStateMachine)}
 _BYTES = (bytes, bytearray, memoryview)
 _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
 
-RUNNERS: dict[int, Runner] = {}
-"""By the id of their machine, which need not be hashable."""
 
-
-class Runner:
-    """The base class's part of one machine. The machine's thread calls its methods.
+class Runner(ABC):
+    """Holds the author's object. Only the machine's thread calls these methods.
 
     Args:
-        machine: has no state yet.
-        directory: the one that its class was called with.
-        init: gives a machine the empty state.
+        cls: the author's class.
+        directory: private to the machine.
     """
 
-    def __init__(self, machine: Any, directory: Path, init: Callable[[Any], object]) -> None:
-        self._machine: Callable[[], Any] = weakref.ref(machine)
-        self._init, self._cls = init, type(machine)
+    def __init__(self, cls: type[Any], directory: Path) -> None:
+        self.cls, self.thread = cls, MachineThread(cls.__name__)
+        self.machine: Callable[[], Any] = lambda: None
+        """Returns the author's object."""
         # Only this folder is ever deleted, whatever else the caller's directory holds.
         self._root = directory / "working-state"
-        self.thread = MachineThread(self._cls.__name__)
-        self.attributes: dict[str, Any] = {
-            "directory": self._root / "files",
-            "_newest_snapshot": None,
-        }
-        """The values of the shared names for other threads; see `names.py`."""
-        self.last = LogId.ZERO
+        self.directory = self._root / "files"
+        self.last, self.elapsed_ms = LogId.ZERO, 0
         self.entry: Entry | None = None
-        self.constructed: set[str] = set()
-        """The attributes that the machine had before its start, which are not state."""
-        self._slots = [one for one, _ in inspect.getmembers(self._cls, inspect.ismemberdescriptor)]
-        RUNNERS[id(machine)] = self
-        weakref.finalize(machine, RUNNERS.pop, id(machine)).atexit = False
+        self.loaded_format = ""
+        self.newest_snapshot: SnapshotMetadata | None = None
+        self._not_state: set[str] = set()
+        """The attributes that the object had before its start."""
+        self._slots = slots_of(cls)
 
-    def create_state(self, containers: dict[str, object]) -> None:
-        """Run `__init__` in an empty directory; `containers` are the attributes of the class."""
-        machine, self._containers = self._machine(), containers
+    @abstractmethod
+    def _initialize(self) -> None:
+        """Make `machine` return an object that has the empty state."""
+
+    @abstractmethod
+    def _release(self) -> None:
+        """Close and drop what the object holds, also if `_initialize` has failed."""
+
+    def create_state(self) -> None:
+        """Run `__init__` in an empty directory."""
+        self._not_state = {*getattr(self.machine(), "__dict__", ())}
         with storage_errors(self._root, "create"):
             with suppress(FileNotFoundError):
                 shutil.rmtree(self._root)
-            (self._root / "files").mkdir(parents=True)
-        # A container in the class body would be one state for all machines, and outlast a stop.
-        for name, value in containers.items():
-            is_reserved = name.startswith("__") or name in _DECLARATIONS or name in vars(machine)
-            if isinstance(value, MutableMapping | MutableSequence | MutableSet) and not is_reserved:
-                setattr(machine, name, deepcopy(value))
-        self._init(machine)
-        # The node reads these before a start, and would miss them.
-        if late := sorted(_DECLARATIONS & vars(machine).keys() - self.constructed):
-            raise violation(self._cls, *(f"{name}: expected a class attribute" for name in late))
+            self.directory.mkdir(parents=True)
+        self._initialize()
         self._adopt_connections()
 
     def discard_state(self) -> None:
-        """Have the machine release its state, and delete that."""
-        machine = self._machine()
+        """Release the state, and delete its files."""
         try:
-            # The author's own `close`, such as one that closes a ticket, takes arguments.
-            (self.close if mismatches(Runner.close, machine.close) else machine.close)()
+            self._release()
         finally:
-            for name in vars(machine).keys() - self.constructed:
-                del vars(machine)[name]
             shutil.rmtree(self._root, ignore_errors=True)
 
     def close(self) -> None:
@@ -116,16 +97,9 @@ class Runner:
             db.close()
 
     def _connections(self) -> dict[str, Connection]:
-        if not (kind := getattr(sys.modules.get("sqlite3"), "Connection", None)):
+        if "sqlite3" not in sys.modules:
             return {}
-        machine, found = self._machine(), {}
-        for name, value in vars(machine).items():  # a loop is faster, and this runs for each entry
-            if isinstance(value, kind) and name not in self.constructed:
-                found[name] = value
-        for name in self._slots:
-            if isinstance(value := getattr(machine, name, None), kind):
-                found[name] = value
-        return found
+        return sqlite.connections_of(self.machine(), self._slots, self._not_state)
 
     def _end_transactions(self, verb: str) -> None:
         if connections := self._connections():
@@ -136,7 +110,7 @@ class Runner:
             for file in sqlite.files_of(db):
                 if not file.resolve().is_relative_to(self._root.resolve()):
                     raise violation(
-                        self._cls,
+                        self.cls,
                         f"{name}: has opened {file}, expected ':memory:' or a file in "
                         "self.directory, because two instances run at once",
                     )
@@ -146,12 +120,12 @@ class Runner:
         """Return the entry that is being applied, with its format."""
         if (entry := self.entry) is None:  # no snapshot holds it, so replicas would differ
             raise AttributeError("self.entry exists only in apply; keep what you need in the state")
-        own = self._machine().snapshot_format
+        own = self.machine().snapshot_format
         return entry if entry.format else attrs.evolve(entry, format=own)
 
     def apply_all(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Call `apply` for each entry that has a command."""
-        results, machine = [], self._machine()
+        results, machine = [], self.machine()
         for entry in chunk:
             self.entry = entry
             try:
@@ -164,7 +138,7 @@ class Runner:
                 raise
             finally:
                 self.entry = None
-        self.last = chunk[-1].log_id
+        self.last, self.elapsed_ms = entry.log_id, entry.elapsed_ms
         return results
 
     def _apply_one(self, machine: Any, entry: Entry) -> ApplyResult:
@@ -179,13 +153,13 @@ class Runner:
             return ApplyResult(entry.index, _APPLIED)
         if not isinstance(answer, _BYTES):
             observed = type(answer).__name__
-            raise violation(self._cls, f"apply: returned {observed}, expected bytes or None")
+            raise violation(self.cls, f"apply: returned {observed}, expected bytes or None")
         return ApplyResult(entry.index, _APPLIED, bytes(answer))
 
     def answer(self, query: bytes) -> bytes:
         """Call `query`."""
         try:
-            answer: object = self._machine().query(query)
+            answer: object = self.machine().query(query)
         except (QueryError, StorageError, NotRunningError):
             raise
         except Exception as exc:
@@ -194,7 +168,7 @@ class Runner:
         finally:
             self._end_transactions("rollback")
         if not isinstance(answer, _BYTES):
-            raise violation(self._cls, f"query: returned {type(answer).__name__}, expected bytes")
+            raise violation(self.cls, f"query: returned {type(answer).__name__}, expected bytes")
         return bytes(answer)
 
     def save(self, path: Path) -> None:
@@ -202,32 +176,32 @@ class Runner:
         sqlite.checkpoint(self._connections().values())
         try:
             with storage_errors(path, "save"):
-                self._machine().save(path)
+                self.machine().save(path)
         except StorageError:
             raise
         except Exception as exc:
             raise self._snapshot_error("save", path, exc) from exc
         written = sorted(one.name + "/" * one.is_dir() for one in path.parent.iterdir())
         if written != [path.name]:
-            text = f"{self._cls.__name__}.save: wrote {written or 'nothing'}"
+            text = f"{self.cls.__name__}.save: wrote {written or 'nothing'}"
             raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
 
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
         """Call `load`; if that fails, the state is empty again."""
         # With a copy, `sqlite3.connect(path)` cannot change the snapshot or come to depend on it.
-        machine, copy = self._machine(), self._root / "loaded"
+        machine, copy = self.machine(), self._root / "loaded"
         with storage_errors(snapshot, "copy"):
             shutil.copyfile(_saved_file(snapshot, metadata.checksum), copy)
-        self.attributes["loaded_format"] = metadata.format or machine.snapshot_format
+        self.loaded_format = metadata.format or machine.snapshot_format
         try:
             if (result := machine.load(copy)) is not None:
                 observed = f"load: returned {type(result).__name__}"
                 text = f"{observed}, expected None, and the state stored in self"
-                raise violation(self._cls, text)
+                raise violation(self.cls, text)
             self._adopt_connections()
         except Exception as exc:
             self.discard_state()
-            self.create_state(self._containers)
+            self.create_state()
             if is_full_disk(exc):  # the snapshot is sound, and an older one would not help
                 raise StorageError(f"{snapshot}: cannot load: {exc}", path=copy) from exc
             raise self._snapshot_error("load", snapshot, exc) from exc
@@ -236,14 +210,8 @@ class Runner:
     def _snapshot_error(self, method: str, path: Path, cause: Exception) -> SnapshotError:
         if isinstance(cause, ContractViolationError):
             return SnapshotError(f"{path}: {cause}", path=path)
-        text = f"{path}: {self._cls.__name__}.{method} raised {type(cause).__name__}: {cause}"
+        text = f"{path}: {self.cls.__name__}.{method} raised {type(cause).__name__}: {cause}"
         return SnapshotError(text, path=path)
-
-
-def violation(cls: type, *findings: str) -> ContractViolationError:
-    """Return the error for mistakes in a subclass."""
-    text = "; ".join(f"{cls.__name__}.{finding}" for finding in findings)
-    return ContractViolationError(text, name=cls.__name__, findings=findings)
 
 
 def _saved_file(snapshot: Path, checksum: bytes) -> Path:

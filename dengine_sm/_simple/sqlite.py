@@ -1,15 +1,40 @@
-"""What a `SimpleStateMachine` does with its attributes that are `sqlite3` connections."""
+"""What a node does with a four-method machine's attributes that are `sqlite3` connections."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+import sys
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dengine_sm._simple.attributes import slots_of
+
 if TYPE_CHECKING:
     from sqlite3 import Connection
+
+
+def connections_of(
+    machine: object, slots: Iterable[str], ignored: Container[str] = ()
+) -> dict[str, Connection]:
+    """Return the connections of an object by the names of their attributes."""
+    found = {}
+    if kind := getattr(sys.modules.get("sqlite3"), "Connection", None):
+        # Loops are faster than comprehensions, and this runs for each entry.
+        for name, value in getattr(machine, "__dict__", {}).items():
+            if isinstance(value, kind) and name not in ignored:
+                found[name] = value
+        for name in slots:
+            if isinstance(value := getattr(machine, name, None), kind):
+                found[name] = value
+    return found
+
+
+def close_all(machine: object) -> None:
+    """Close the connections of an object that no node runs."""
+    for db in connections_of(machine, slots_of(type(machine))).values():
+        db.close()
 
 
 def end_transactions(connections: Iterable[Connection], verb: str) -> None:

@@ -23,13 +23,14 @@ from dengine_sm.conformance._harness.base_trial import profile_and_seed, refuse_
 from dengine_sm.conformance._harness.subject import (
     EARLIER_VARIABLE,
     EarlierVersion,
+    Factory,
     Subject,
     earlier_version,
     subject_of_class,
 )
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance.workload import Workload
-from dengine_sm.contract import StateMachine, Survives
+from dengine_sm.contract import Survives
 
 _SCRATCH_BYTES = 2 << 30
 
@@ -43,8 +44,8 @@ class Fixtures:
     """Commands of a machine that is not key-value."""
 
     @pytest.fixture
-    def open_state_machine(self) -> Callable[[Path], StateMachine]:
-        """Return a function that constructs the machine on a directory, without starting it."""
+    def open_state_machine(self) -> Factory:
+        """Return the class, or a function that constructs an unstarted machine on a directory."""
         pytest.fail(
             "override the fixture open_state_machine: it returns a function that takes a directory "
             "and returns a state machine",
@@ -52,7 +53,7 @@ class Fixtures:
         )
 
     @pytest.fixture
-    def subject(self, open_state_machine: Callable[[Path], StateMachine]) -> Subject:
+    def subject(self, open_state_machine: Factory) -> Subject:
         """Return the state machine under test."""
         return subject_of_class(type(self), open_state_machine)
 

@@ -13,9 +13,10 @@ from typing import NamedTuple, TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loop_guard import require_loop, running_loop, settle
+from dengine_sm._base.signatures import class_of
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._loader.capabilities import Capabilities
-from dengine_sm._simple import begin_query, has_thread
+from dengine_sm._simple.adapter import begin_query, has_thread
 from dengine_sm._simple.thread import Reply
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import (
@@ -179,7 +180,7 @@ class Reads:
             except Exception as exc:
                 raise _query_error(exc) from exc
             if not isinstance(answer, bytes | bytearray | memoryview):
-                name, observed = type(can.machine).__name__, type(answer).__name__
+                name, observed = class_of(can.machine).__name__, type(answer).__name__
                 text = f"{name}.handle_query breaks READ-5: expected bytes, observed {observed}"
                 raise ContractViolationError(text, name=name)
             return bytes(answer)
@@ -300,7 +301,7 @@ class Reads:
             logger.warning(
                 "a read of %s fails in other threads, against READ-1, so it runs on the event "
                 "loop, where a slow one delays the node: %s",
-                *(type(can.machine).__name__, cause),
+                *(class_of(can.machine).__name__, cause),
             )
         return value
 

@@ -14,7 +14,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm._loader.source import MachineSource, format_of, formats_of, install_into
 from dengine_sm._loader.traits import traits_of
-from dengine_sm._simple import SimpleStateMachine
+from dengine_sm._simple.adapter import Adapter
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import DataLossError, SnapshotError, StorageFormatError
 from dengine_sm.files import is_full_disk, remove_directory
@@ -100,7 +100,7 @@ async def begin_state(
 def _verifies_itself(machine: StateMachine) -> bool:
     """Tell whether a machine compares the checksum anyway, which can take as long as its `load`."""
     install = getattr(attribute(machine, "apply_snapshot_from_file"), "__func__", None)
-    return install is SimpleStateMachine.apply_snapshot_from_file
+    return install is Adapter.apply_snapshot_from_file
 
 
 async def _install(

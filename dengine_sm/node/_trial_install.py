@@ -23,7 +23,7 @@ from dengine_sm._loader.source import (
     install_into,
     snapshot_into,
 )
-from dengine_sm._simple import SimpleStateMachine
+from dengine_sm._simple.adapter import Adapter
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import CorruptionError, SnapshotError
 from dengine_sm.files import is_full_disk, make_directory
@@ -188,8 +188,8 @@ async def _install(
                 "the installed state gives another snapshot, so loading loses something (SNAP-2), "
                 "or has_reproducible_snapshots is not true (SNAP-3)"
             )
-    elif isinstance(machine, SimpleStateMachine) and metadata.format == own:
-        # Its base class sets `last_applied`, so that says nothing about the author's `load`.
+    elif isinstance(machine, Adapter) and metadata.format == own:
+        # The adapter sets `last_applied`, so that says nothing about the author's `load`.
         loaded = await _checksum_of(machine, scratch / "again")
         if loaded != metadata.checksum and loaded == await _when_empty(machine, scratch / "empty"):
             raise SnapshotError(
@@ -198,7 +198,7 @@ async def _install(
             )
 
 
-async def _when_empty(machine: SimpleStateMachine, directory: Path) -> bytes | None:
+async def _when_empty(machine: Adapter, directory: Path) -> bytes | None:
     await in_thread(machine.stop)
     await in_thread(machine.start)
     with suppress(SnapshotError):  # a node never saves the empty state

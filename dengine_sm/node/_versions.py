@@ -11,7 +11,7 @@ from collections.abc import Callable
 from itertools import pairwise
 
 from dengine_sm._base.format_names import as_declared, is_older
-from dengine_sm._simple import SimpleStateMachine
+from dengine_sm._simple.adapter import Adapter
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._version_entries import Change, change_in, reserved_in, unescape
@@ -34,7 +34,7 @@ class Versions:
         self.own: str = getattr(machine, "snapshot_format", "")
         self.readable = {self.own, *getattr(machine, "readable_formats", ())}
         self.alike = {self.own, *getattr(machine, "same_commands_as", ())}
-        self._must_list = isinstance(machine, SimpleStateMachine)
+        self._must_list = isinstance(machine, Adapter)
         """Other machines replay an unlisted version with a warning, as they did in 0.4.0."""
         self._recorded, self._stored_name = recorded and as_declared(recorded), named
         self.is_serving = False

@@ -68,6 +68,38 @@ for door in [*(f"await {one}" for one in DOORS), *BLOCKING]:
             f"    typing.assert_type({door}.query(Till.name), str)",
             f"    {door}.query(Till.name, 'yes')  # wrong",
         ]
+LINES += """
+import pathlib, dengine_sm
+from dengine_sm import Backend, Entry, NodeBuilder, SimpleStateMachine, connect, connect_async
+class Files:
+    def query(self, text: bytes) -> bytes: return text
+    def save(self, file: pathlib.Path) -> None: ...
+    def load(self, file: pathlib.Path) -> None: ...
+class Plain(Files):
+    snapshot_format = "plain/1"
+    def __init__(self, *, limit: int = 1) -> None: ...
+    def apply(self, data: bytes) -> None: ...
+class Annotated(Files):
+    snapshot_format: typing.ClassVar[str] = "plain/1"
+    def apply(self, data: bytes) -> bytes: return data
+class Declared(Files, dengine_sm.PlainStateMachine):
+    snapshot_format = "plain/1"
+    def apply(self, data: bytes) -> bytes: return data
+class Textual(Files):
+    snapshot_format = "plain/1"
+    def apply(self, data: str) -> None: ...
+class Based(SimpleStateMachine):
+    def __init__(self, limit: int = 1) -> None: ...
+typing.assert_type(connect(Plain, "data").query(b""), bytes)
+used = connect_async(Annotated, "data"), connect(Declared, "data"), connect(Based, "data")
+built = NodeBuilder().state_machine(Plain), Backend("plain", Plain)
+connect(Textual, "data")  # wrong
+NodeBuilder().state_machine(Textual)  # wrong
+Backend("plain", Textual)  # wrong
+Based(limit=3).entry = Entry(1, 1, 0, 0, b"")
+Based().apply("5")  # wrong
+typing.assert_type(dengine_sm.without_node(Based, pathlib.Path()), Based)
+""".splitlines()
 WRONG = {number for number, line in enumerate(LINES, 1) if line.endswith("# wrong")}
 
 

@@ -19,6 +19,9 @@ import attrs
 
 from dengine_sm._base.format_names import as_declared
 from dengine_sm._loader.traits import traits_of
+from dengine_sm._simple.boundary import (
+    adapted,
+)
 from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver
@@ -45,6 +48,7 @@ def check_readable_formats(trial: Trial) -> None:
         with trial.case() as case:
             case.history.append(f"the earlier version {earlier}")
             if callable(earlier):
+                earlier = adapted(earlier)
                 format = getattr(earlier(trial.directory()), "snapshot_format", "")
             else:
                 format = as_declared((snapshot := _newest_in(Path(earlier))).metadata.format)

@@ -14,6 +14,10 @@ from itertools import cycle, islice
 from operator import ne
 from types import ModuleType
 
+from dengine_sm._simple.attributes import attributes_of
+from dengine_sm._simple.boundary import (
+    authors_object,
+)
 from dengine_sm.conformance._fuzz.divergence import run_on_replicas
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.replicas import Replicas
@@ -87,7 +91,7 @@ def _objects(machine: object) -> dict[str, list[object]]:
     found: dict[str, list[object]] = defaultdict(list)
     seen: set[int] = set()
     with suppress(Exception):  # a thread of the machine may change a container meanwhile
-        queue = deque(vars(machine).items())
+        queue = deque(attributes_of(authors_object(machine)).items())
         for _ in range(_MOST_OBJECTS):
             if not queue:
                 break

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from dengine_sm._base.signatures import offered
+from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import awaited
 from dengine_sm._loader.source import install_into
 from dengine_sm.contract import (
@@ -120,9 +120,8 @@ class Driver:
 
     def own_flushes(self) -> list[str]:
         """Return the `FLUSHES` that need a test of their own: inherited ones call `flush`."""
-        cls = type(self.machine)
-        others = self.FLUSHES[1:]
-        return [one for one in others if getattr(cls, one, 0) is not vars(BaseStateMachine)[one]]
+        methods = {one: attribute(attribute(self.machine, one), "__func__") for one in self.FLUSHES}
+        return [one for one in self.FLUSHES[1:] if methods[one] is not vars(BaseStateMachine)[one]]
 
     def reset(self) -> None:
         """Return to the empty state."""

@@ -13,17 +13,22 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.inputs import import_object
-from dengine_sm._base.signatures import attribute
+from dengine_sm._base.signatures import attribute, signature_of
+from dengine_sm._simple.boundary import (
+    adapted,
+    read_as_author,
+)
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._key_value.workload import READS
 from dengine_sm.conformance.workload import Workload
-from dengine_sm.contract import StateMachine, Survives
+from dengine_sm.contract import PlainStateMachine, StateMachine, Survives
 from dengine_sm.errors import ConfigError, QueryError
 from dengine_sm.plugins import Backend, find, structure_options
 from dengine_sm.storage._model import ModelledEngine
 from dengine_sm.storage.engine import ExternalEngine
 
-EarlierVersion = Callable[[Path], StateMachine] | Path | str
+Factory = Callable[[Path], StateMachine | PlainStateMachine] | type[PlainStateMachine]
+EarlierVersion = Factory | Path | str
 EARLIER_VARIABLE = "DENGINE_SM_KIT_EARLIER"
 """Carries the values of `--earlier` to pytest and its workers, one on each line."""
 
@@ -32,7 +37,7 @@ EARLIER_VARIABLE = "DENGINE_SM_KIT_EARLIER"
 class Subject:
     """The state machine under test."""
 
-    create: Callable[[Path], StateMachine]
+    create: Callable[[Path], StateMachine] = attrs.field(converter=adapted)
     """Constructs a machine on a directory."""
     survives: Survives
     workload: Workload | None = None
@@ -55,9 +60,10 @@ class Subject:
 
     def drive(self, machine: StateMachine) -> Driver:
         """Return a driver with the workload's reads."""
-        workload = self.workload
-        reads = {**workload.reads, **query_reads(workload.queries)} if workload else READS
-        return Driver(machine, reads)
+        if not (workload := self.workload):
+            return Driver(machine, READS)
+        reads = {name: partial(read_as_author, read) for name, read in workload.reads.items()}
+        return Driver(machine, {**reads, **query_reads(workload.queries)})
 
     def engine(self, directory: Path) -> Any:
         """Construct a machine, and return its storage engine, which is not open."""
@@ -124,11 +130,11 @@ def earlier_version(place: str) -> EarlierVersion:
     return found
 
 
-def subject_of_class(cls: Any, create: Callable[[Path], StateMachine]) -> Subject:
+def subject_of_class(cls: Any, create: Factory) -> Subject:
     """Return the subject for a subclass of `StateMachineTests`, whose fixture gave `create`."""
     fixture = inspect.unwrap(cls.open_state_machine)
     load = None
-    if list(inspect.signature(fixture).parameters) == ["self"] and "<" not in cls.__qualname__:
+    if list(signature_of(fixture).parameters) == ["self"] and "<" not in cls.__qualname__:
         file = inspect.getfile(cls)
         load = partial(_subject_of_class_named, cls.__module__, file, cls.__qualname__)
     return Subject(create, Survives(cls.survives), cls.workload, load)

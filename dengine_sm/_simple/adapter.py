@@ -1,0 +1,109 @@
+"""The twenty methods around an object that has four. A node holds this, and never the object."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._base.threads import in_thread
+from dengine_sm._simple.runner import Runner
+from dengine_sm._simple.thread import Reply
+from dengine_sm.contract import ApplyResult, BaseStateMachine, Entry, LogId, SnapshotMetadata
+from dengine_sm.errors import QueryError
+from dengine_sm.snapshots import checksum_of
+
+
+class Adapter(BaseStateMachine):
+    """A `StateMachine` for any thread. All that changes is in its runner."""
+
+    has_key_value_commands: bool | None = False
+
+    def __init__(self, runner: Runner) -> None:
+        self.runner, self.directory = runner, runner.directory
+        self.__adapted_class__ = runner.cls
+
+    @property
+    def _newest_snapshot(self) -> SnapshotMetadata | None:
+        return self.runner.newest_snapshot
+
+    @_newest_snapshot.setter
+    def _newest_snapshot(self, metadata: SnapshotMetadata | None) -> None:
+        self.runner.newest_snapshot = metadata
+
+    def start(self) -> None:
+        """Create the empty state."""
+        runner = self.runner
+        if runner.thread.failure is not None:
+            self.stop()
+        if not runner.thread.is_started:
+            runner.last, runner.newest_snapshot = LogId.ZERO, None
+            runner.thread.start()
+            try:
+                runner.thread.call(runner.create_state)
+            except BaseException:
+                with suppress(Exception):  # `close` may miss what `__init__` did not reach
+                    self.stop()
+                raise
+
+    def stop(self) -> None:
+        """Discard the state."""
+        self.runner.thread.stop(self.runner.discard_state)
+
+    def is_running(self) -> bool:
+        """Tell whether the machine is started, and has not failed."""
+        thread = self.runner.thread
+        return thread.is_started and thread.failure is None
+
+    def last_applied(self) -> LogId:
+        """Return the id of the last entry applied, without waiting for the thread."""
+        self.runner.thread.require_running()
+        return self.runner.last
+
+    def flush(self) -> None:
+        """Do nothing: the log and the snapshots are durable."""
+        self.runner.thread.require_running()
+
+    async def apply_chunk(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
+        """Call `apply` for each entry that has a command."""
+        return await self.runner.thread.run(partial(self.runner.apply_all, chunk))
+
+    def handle_query(self, query: bytes) -> bytes:
+        """Call `query` between two chunks."""
+        return self.runner.thread.call(partial(self.runner.answer, query))
+
+    def get(self, key: bytes) -> bytes | None:
+        """Raise `QueryError`: only a subclass of `SimpleStateMachine` can have keys."""
+        self.runner.thread.require_running()
+        raise QueryError(f"{self.runner.cls.__name__} has no method get: expected a query")
+
+    def len(self) -> int:
+        """Return 0."""
+        self.runner.thread.require_running()
+        return 0
+
+    async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
+        """Call `save`; its place in the thread's queue pins the state (SNAP-1)."""
+        await self.runner.thread.run(partial(self.runner.save, new_snapshot_dir / "state"))
+        return await in_thread(checksum_of, new_snapshot_dir)
+
+    async def apply_snapshot_from_file(
+        self, metadata: SnapshotMetadata, snapshot_path: Path
+    ) -> None:
+        """Call `load`; if that fails, the state is empty again."""
+        await self.runner.thread.run(partial(self.runner.load, metadata, snapshot_path))
+
+
+def begin_query(
+    handle_query: Any, query: bytes, reply: Reply, is_wanted: Callable[[], bool]
+) -> None:
+    """Queue a query for the thread of a machine, given a method for which `has_thread` holds."""
+    runner = handle_query.__self__.runner
+    runner.thread.begin(lambda: runner.answer(query) if is_wanted() else None, reply)
+
+
+def has_thread(handle_query: object) -> bool:
+    """Tell whether a machine's `handle_query` would only wait for the machine's thread."""
+    return getattr(handle_query, "__func__", None) is Adapter.handle_query

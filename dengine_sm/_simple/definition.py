@@ -1,0 +1,49 @@
+"""What the body of a four-method class has to define, and what it may declare."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping, MutableMapping, MutableSequence, MutableSet
+from typing import Any
+
+from dengine_sm._base.signatures import signature_of
+from dengine_sm.contract import BaseStateMachine
+from dengine_sm.errors import ContractViolationError
+
+METHODS = {"apply": "command", "query": "query", "save": "path", "load": "path"}
+"""With the name of the parameter of each."""
+DECLARATIONS = frozenset(inspect.get_annotations(BaseStateMachine))
+SURVIVES_NOTHING = "survives: expected none, because every start rebuilds the state"
+
+
+def method_findings(cls: type, stubs: type) -> list[str]:
+    """Return what is wrong with the four methods; those of `stubs` count as missing."""
+    findings = []
+    for name, argument in METHODS.items():
+        method, expected = getattr(cls, name, None), f"expected def {name}(self, {argument})"
+        if method is getattr(stubs, name) or not callable(method):
+            findings.append(f"{name}: missing, {expected}")
+        elif inspect.iscoroutinefunction(method):
+            findings.append(f"{name}: is async, {expected}")
+        elif inspect.isfunction(inspect.getattr_static(cls, name)):
+            try:
+                signature_of(method).bind(cls, argument)
+            except TypeError:
+                findings.append(f"{name}: takes {signature_of(method)}, {expected}")
+    return findings
+
+
+def containers_in(members: Mapping[str, object]) -> dict[str, Any]:
+    """Return the members of a class that would be one state for all machines, also after a stop."""
+    return {
+        name: value
+        for name, value in members.items()
+        if isinstance(value, MutableMapping | MutableSequence | MutableSet)
+        and not (name.startswith("__") or name in DECLARATIONS)
+    }
+
+
+def violation(cls: type, *findings: str) -> ContractViolationError:
+    """Return the error for mistakes in a class."""
+    text = "; ".join(f"{cls.__name__}.{finding}" for finding in findings)
+    return ContractViolationError(text, name=cls.__name__, findings=findings)

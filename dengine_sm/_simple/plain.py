@@ -1,0 +1,162 @@
+"""Runs a class that has the four methods and no base class; see `PlainStateMachine`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import deepcopy
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._base.signatures import signature_of
+from dengine_sm._loader.traits import STRICT_CUSTOM
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm._simple.definition import (
+    METHODS,
+    SURVIVES_NOTHING,
+    containers_in,
+    method_findings,
+    violation,
+)
+from dengine_sm._simple.runner import Runner
+from dengine_sm.contract import BaseStateMachine, PlainStateMachine, Survives
+from dengine_sm.errors import QueryError
+
+_FORMAT_LISTS = "readable_formats", "same_commands_as"
+_FLAGS = "needs_serve", "has_reproducible_snapshots"
+_DECLARATIONS = "snapshot_format", *_FORMAT_LISTS, *_FLAGS
+
+
+def is_plain(cls: object) -> bool:
+    """Tell whether a class is meant as a `PlainStateMachine`, even if it has mistakes."""
+    if not isinstance(cls, type) or issubclass(cls, BaseStateMachine):
+        return False
+    if hasattr(cls, "apply_chunk") or hasattr(cls, "__hosted__"):
+        return False
+    # A wrapper may forward the twenty methods, and have a `query` or a `save` of its own.
+    least = len(METHODS) if hasattr(cls, "__getattr__") else 2
+    return sum(hasattr(cls, name) for name in METHODS) >= least
+
+
+def plain_class_of(factory: object) -> type | None:
+    """Return a factory that is a plain class, or the plain class of a `functools.partial`."""
+    cls: Any = factory.func if isinstance(factory, partial) else factory
+    return cls if is_plain(cls) else None
+
+
+def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path], object]:
+    """Return a function of a directory that calls a plain class with the keywords that it gets.
+
+    Raises:
+        PluginError: the class cannot be called so.
+    """
+    signature, keywords = signature_of(factory), {"options": options[0]} if options else {}
+    asked = signature.parameters.get("directory")
+    wanted = ["directory"] if asked and asked.default is asked.empty else []
+    try:
+        signature.bind(**keywords, **dict.fromkeys(wanted))
+    except TypeError as exc:
+        finding = (
+            f"__init__: {exc}; a node passes only the keywords directory and, if the backend has "
+            "any, options, so every other parameter needs a default"
+        )
+        raise violation(cls, *_findings(cls), finding) from None
+    return lambda directory: factory(**keywords, **dict.fromkeys(wanted, directory))
+
+
+class PlainAdapter(Adapter):
+    """Has the declarations of a plain class, and none of its other names.
+
+    Args:
+        cls: is only checked now.
+        directory: private to the machine.
+        create: returns a new object of that class, given the directory for its files.
+
+    Raises:
+        PluginError: the class has mistakes.
+    """
+
+    __traits__ = STRICT_CUSTOM
+    query = Adapter.handle_query  # for `Node.query` with bytes
+
+    def __init__(self, cls: type, directory: Path, create: Callable[[Path], object]) -> None:
+        if findings := _findings(cls):
+            raise violation(cls, *findings)
+        super().__init__(_PlainRunner(cls, directory, create))
+        vars(self).update(_declared_by(cls))
+
+    def get(self, key: bytes) -> bytes | None:
+        """Raise `QueryError`, also if the class has a method of this name."""
+        self.runner.thread.require_running()
+        name = self.runner.cls.__name__
+        raise QueryError(f"{name} is no SimpleStateMachine, so it has no keys: expected a query")
+
+
+class _PlainRunner(Runner):
+    """Makes a new object at each start."""
+
+    def __init__(self, cls: type, directory: Path, create: Callable[[Path], object]) -> None:
+        super().__init__(cls, directory)
+        self._create = create
+
+    def _initialize(self) -> None:
+        members = {k: one for base in self.cls.__mro__[::-1] for k, one in vars(base).items()}
+        # Constants are no state, and neither are pydantic's settings.
+        shared = {
+            name: (value, len(value))
+            for name, value in containers_in(members).items()
+            if not (name.isupper() or name == "model_config")
+        }
+        machine = self._create(self.directory)
+        self.machine = lambda: machine
+        own, declared = getattr(machine, "__dict__", None), _declared_by(self.cls)
+        findings = [
+            f"{name}: expected a class attribute"  # the node has read these before this start
+            for name in _DECLARATIONS
+            if own and name in own and own[name] != declared.get(name)
+        ]
+        for name, (value, length) in shared.items():
+            if getattr(machine, name) is not value:
+                continue
+            if own is not None and len(value) == length:
+                own[name] = deepcopy(value)
+            else:
+                findings.append(
+                    f"{name}: all instances share this {type(value).__name__}; create it in "
+                    "__init__, or write its name in capitals if it is a constant"
+                )
+        if findings:
+            raise violation(self.cls, *findings)
+
+    def _release(self) -> None:
+        try:
+            self.close()
+        finally:
+            self.machine = lambda: None
+
+
+def _declared_by(cls: type) -> dict[str, Any]:
+    """Return the declarations of a class; a method with such a name is the author's own."""
+    found = {name: getattr(cls, name) for name in _DECLARATIONS if hasattr(cls, name)}
+    return {name: value for name, value in found.items() if not callable(value)}
+
+
+def _findings(cls: type) -> list[str]:
+    findings, declared = method_findings(cls, PlainStateMachine), _declared_by(cls)
+    example = f'"{cls.__name__}/1"'
+    wrong = {}
+    if not (isinstance(format := declared.get("snapshot_format"), str) and format):
+        wrong["snapshot_format"] = example
+    for name, value in declared.items():
+        if name in _FORMAT_LISTS and not isinstance(value, tuple | list | set | frozenset):
+            wrong[name] = f"({example},)"
+        elif name in _FLAGS and not isinstance(value, bool):
+            wrong[name] = "True"
+    findings += [
+        f"{name}: expected a class attribute that is no field or property, such as {value}"
+        for name, value in wrong.items()
+    ]
+    survives = getattr(cls, "survives", None)
+    if isinstance(survives, Survives) and survives is not Survives.NOTHING:
+        findings.append(SURVIVES_NOTHING)
+    return findings
