@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import queue
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from dengine_sm._base.loop_thread import limit_of, too_late
 from dengine_sm._base.threads import QueryThreads
@@ -20,12 +20,12 @@ from dengine_sm._connect.dispatcher import Dispatcher
 from dengine_sm._connect.router import FINISH_S
 from dengine_sm._connect.unreachable_log import add_cause
 from dengine_sm._connect.waiters import Deadlines, Waiter, tell
-from dengine_sm._simple.thread import Reply
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, NotRunningError, QueryError
-from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._reads import Asked
+
+W = TypeVar("W", bound=Waiter)
 
 _SOCKETS = 32
 """So many queries use the command socket at a time; others go through the router."""
@@ -108,17 +108,16 @@ class CustomDispatcher(Dispatcher):
     def query(self, query: bytes) -> bytes:
         """Return the machine's answer."""
         began_s, outcome = time.monotonic(), None
-        if node := self.hosting and self.hosting.node:
-            self._asking.add(waiter := queue.SimpleQueue[Any]())
+        route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(query, queue.SimpleQueue)
+        if isinstance(route, CommandClient):
+            outcome = self._ask_host(route, query)
+        elif route is not None:
             try:
-                self._begin(node, query, waiter, waiter.put)
-                outcome = waiter.get(timeout=self._limit_s)
+                outcome = route.get(timeout=self._limit_s)
             except queue.Empty:
-                raise self._own(too_late(self.router.timeout_s, False)) from None
+                raise self._too_late() from None
             finally:
-                self._asking.discard(waiter)
-        elif socket := self._socket_for_query():
-            outcome = self._ask_host(socket, query)
+                self._asking.discard(route)
         if isinstance(outcome, bytes):
             return outcome
         return self.run(
@@ -128,25 +127,37 @@ class CustomDispatcher(Dispatcher):
     async def query_async(self, query: bytes) -> bytes:
         """Do the same without blocking the caller's event loop."""
         began_s, outcome = time.monotonic(), None
-        if node := self.hosting and self.hosting.node:
-            self._asking.add(waiter := asyncio.get_running_loop().create_future())
+        route = self._begin(query, asyncio.get_running_loop().create_future)
+        if isinstance(route, CommandClient):
+            outcome = await self._threads.run(partial(self._ask_host, route, query))
+        elif route is not None:
             try:
-                self._begin(node, query, waiter, lambda one: tell([(waiter, one)]))
-                if (outcome := await self._deadlines.wait(waiter)) is None:
-                    raise self._own(too_late(self.router.timeout_s, False))
+                if (outcome := await self._deadlines.wait(route)) is None:
+                    raise self._too_late()
             finally:
-                self._asking.discard(waiter)
-        elif socket := self._socket_for_query():
-            outcome = await self._threads.run(partial(self._ask_host, socket, query))
+                self._asking.discard(route)
         if isinstance(outcome, bytes):
             return outcome
         work = self._repeat(query, outcome, began_s)
         return await self.run_async(work, self.router.timeout_s, False, began_s)
 
-    def _begin(self, node: Node, query: bytes, waiter: Waiter, reply: Reply) -> None:
-        core_of(node).reads.begin_query(Asked(query, reply, lambda: waiter in self._asking))
+    def _begin(self, query: bytes, new_waiter: Callable[[], W]) -> W | CommandClient | None:
+        """Choose the route of a query.
 
-    def _socket_for_query(self) -> CommandClient | None:
+        Returns:
+            A waiter if this process's node has begun the query, which the caller removes from
+            `_asking`; a socket for `_ask_host`; or None, which leaves the query to the router.
+        """
+        if node := self.hosting and self.hosting.node:
+            waiter = new_waiter()
+            reply = waiter.put if isinstance(waiter, queue.SimpleQueue) else partial(_tell, waiter)
+            try:
+                self._asking.add(waiter)
+                core_of(node).reads.begin_query(Asked(query, reply, lambda: waiter in self._asking))
+            except BaseException:
+                self._asking.discard(waiter)
+                raise
+            return waiter
         # The router sends the first query to each host, because the election has a say in that.
         host = self.hosting and self.hosting.own.host
         return _take(self._for_queries) if host and host is self.router.asked_host else None
@@ -165,8 +176,11 @@ class CustomDispatcher(Dispatcher):
         if isinstance(outcome, QueryError):
             raise outcome
         if (spent_s := time.monotonic() - began_s) >= self.router.timeout_s:
-            raise self._own(too_late(self.router.timeout_s, False))
+            raise self._too_late()
         return self.router.query(query, spent_s)
+
+    def _too_late(self) -> Exception:
+        return self._own(too_late(self.router.timeout_s, False))
 
     # Closing
 
@@ -195,6 +209,10 @@ class CustomDispatcher(Dispatcher):
             for socket in self._sockets:
                 socket.interrupt_query()
                 socket.close()
+
+
+def _tell(waiter: Waiter, outcome: object) -> None:
+    tell([(waiter, outcome)])
 
 
 def _take(idle: list[CommandClient]) -> CommandClient | None:

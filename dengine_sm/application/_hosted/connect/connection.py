@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from concurrent.futures import Future
+from contextlib import closing
 from functools import partial
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
@@ -28,6 +30,7 @@ from dengine_sm.errors import ClientError
 if TYPE_CHECKING:
     from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
+    from dengine_sm.application._hosted.connect.router import Decode
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -35,13 +38,13 @@ M = TypeVar("M", bound=Machine)
 
 
 class _Base(BaseConnection, Generic[M]):
-    """Encodes calls and decodes results, in the caller's thread."""
+    """Encodes, routes and decodes calls in the caller's thread; the subclasses add the waiting."""
 
     def __init__(self, machine: type[M], opener: Opener, timeout_s: float) -> None:
         super().__init__(opener, timeout_s, opener.settings.probe_s)
         self._machine = machine
         self._metrics = CallMetrics()
-        """Counts local queries; `_local` replaces it with that of the present dispatcher."""
+        """Counts local queries; it is replaced with that of the present dispatcher."""
 
     if TYPE_CHECKING:  # a `cast` would cost every call
 
@@ -56,6 +59,25 @@ class _Base(BaseConnection, Generic[M]):
             raise ClientError(f"{text}; nothing was changed", code="FAILED_PRECONDITION")
         fields, suffix = own_method(Command, call, self._machine).parts(args, kwargs)
         return fields, key, suffix, CURRENT.get(None) is not None
+
+    def _local_at_once(self) -> LocalReader | None:
+        """Return what runs local queries, or raise `NotLocalError`; None if it is too early."""
+        if self._opener.is_readonly:
+            return self._opener.reader()
+        dispatcher = self._dispatcher()
+        if (hosting := dispatcher.hosting) is None or dispatcher.local is None:
+            raise NotLocalError
+        if not hosting.has_looked.is_set():
+            return None
+        self._metrics = dispatcher.router.local_queries.metrics
+        return dispatcher.local
+
+    async def _local_later(self, dispatcher: MachineDispatcher) -> LocalReader:
+        """Return it when the election has looked for a host."""
+        assert dispatcher.hosting is not None and dispatcher.local is not None
+        await dispatcher.hosting.has_looked.wait()
+        self._metrics = dispatcher.router.local_queries.metrics
+        return dispatcher.local
 
     def _local_query(
         self, call: Query[Any, Any, R], args: Any, kwargs: Any
@@ -72,6 +94,13 @@ class _Base(BaseConnection, Generic[M]):
             lambda state: self._result(call, _answer(state, query, ReadSet())),
         )
 
+    def _host_query(
+        self, call: Query[M, P, R], args: Any, kwargs: Any, schema_error: Exception | None
+    ) -> tuple[Query[M, P, R], tuple[bytes, Decode, Exception | None]]:
+        """Return this class's method, and the arguments of `MachineRouter.query`."""
+        call = own_method(Query, call, self._machine)
+        return call, (call.to_bytes(args, kwargs), partial(self._result, call), schema_error)
+
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
         value: R = result_of(call, result, self._machine.versions)
         return value
@@ -82,7 +111,8 @@ class _Base(BaseConnection, Generic[M]):
         """Decode a result from the node; later local queries see at least the state behind it."""
         if by.local is not None:
             by.local.invalidate()
-        return self._result(call, result)
+        value: R = result_of(call, result, self._machine.versions)
+        return value
 
 
 class Connection(_Base[M], BlockingBase):
@@ -103,15 +133,10 @@ class Connection(_Base[M], BlockingBase):
         _check_newer_code(dispatcher)
 
     def _local(self) -> LocalReader:
-        if self._opener.is_readonly:
-            return self._opener.reader()
+        if local := self._local_at_once():
+            return local
         dispatcher = self._dispatcher()
-        if (hosting := dispatcher.hosting) is None or dispatcher.local is None:
-            raise NotLocalError
-        if not hosting.has_looked.is_set():
-            dispatcher.run(hosting.has_looked.wait(), self._timeout_s)
-        self._metrics = dispatcher.router.local_queries.metrics
-        return dispatcher.local
+        return dispatcher.run(self._local_later(dispatcher), self._timeout_s)
 
     def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at most once, also across a restart or takeover."""
@@ -139,14 +164,13 @@ class Connection(_Base[M], BlockingBase):
         with spans.of_call(call, "caller"):
             schema_error = None
             try:
-                if not (local := self._local()).has_outgrown:
+                if not (local := self._local_at_once() or self._local()).has_outgrown:
                     return local.run(self._local_query(call, args, kwargs))
             except NotLocalError as exc:
                 schema_error = exc.schema_error
-            call = own_method(Query, call, self._machine)
-            query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
-            result = dispatcher.query(query, partial(self._result, call), schema_error)
-            return self._answered(dispatcher, call, result)
+            call, asked = self._host_query(call, args, kwargs, schema_error)
+            dispatcher = self._dispatcher()
+            return self._answered(dispatcher, call, dispatcher.query(*asked))
 
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -156,27 +180,20 @@ class Connection(_Base[M], BlockingBase):
         The query runs again only when rows that it read have changed, or if it reads `self.now`.
         While the node is cut off from a shared log, the watch yields nothing.
         """
-        call = own_method(Query, call, self._machine)
-        watch = _Watch(call.to_bytes(args, kwargs))
+        watch = _Watch(self, call, args, kwargs)
         try:
             local = self._local()
-            while not local.is_closed:
-                commit = local.next_commit()
+            for commit in _commits(local):
                 if watch.is_new(result := local.run(watch.rerun, watch.since_s)):
-                    yield self._result(call, result)
+                    yield self._result(watch.call, result)
                 commit.result()
         except NotLocalError as exc:
-            schema_error = exc.schema_error
-        else:
-            raise ClientError("the connection was closed", code="CLOSED")
+            watch.schema_error = exc.schema_error
         dispatcher = self._dispatcher()
-        results = dispatcher.router.watch(watch.query, partial(self._result, call), schema_error)
-        try:
+        with closing(_HostWatch(self, dispatcher, watch)) as host:
             while True:
-                if watch.is_new(result := dispatcher.run(_next(results), None)):
-                    yield self._answered(dispatcher, call, result)
-        finally:
-            dispatcher.forget(results.aclose())
+                result = dispatcher.run(host.next_change(), None)
+                yield self._answered(dispatcher, watch.call, result)
 
 
 class AsyncConnection(_Base[M], AsyncBase):
@@ -197,15 +214,10 @@ class AsyncConnection(_Base[M], AsyncBase):
             await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
 
     async def _local(self) -> LocalReader:
-        if self._opener.is_readonly:
-            return self._opener.reader()
+        if local := self._local_at_once():
+            return local
         dispatcher = self._dispatcher()
-        if (hosting := dispatcher.hosting) is None or dispatcher.local is None:
-            raise NotLocalError
-        if not hosting.has_looked.is_set():
-            await dispatcher.run_async(hosting.has_looked.wait(), self._timeout_s)
-        self._metrics = dispatcher.router.local_queries.metrics
-        return dispatcher.local
+        return await dispatcher.run_async(self._local_later(dispatcher), self._timeout_s)
 
     async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at most once, also across a restart or takeover."""
@@ -226,42 +238,33 @@ class AsyncConnection(_Base[M], AsyncBase):
         """Run a query; it sees every command that has returned, in any process."""
         with spans.of_call(call, "caller"):
             try:
-                local = await self._local()
+                local = self._local_at_once() or await self._local()
                 return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
             except NotLocalError as exc:
                 schema_error = exc.schema_error
-            call = own_method(Query, call, self._machine)
-            query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
-            work = dispatcher.router.query(query, partial(self._result, call), schema_error)
-            return self._answered(
-                dispatcher, call, await dispatcher.run_async(work, self._timeout_s)
-            )
+            call, asked = self._host_query(call, args, kwargs, schema_error)
+            dispatcher = self._dispatcher()
+            result = await dispatcher.run_async(dispatcher.router.query(*asked), self._timeout_s)
+            return self._answered(dispatcher, call, result)
 
     async def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncGenerator[R]:
         """Yield what a query returns, and again whenever that has changed; outlasts a takeover."""
-        call = own_method(Query, call, self._machine)
-        watch = _Watch(call.to_bytes(args, kwargs))
+        watch = _Watch(self, call, args, kwargs)
         try:
             local = await self._local()
-            while not local.is_closed:
-                commit = local.next_commit()
+            for commit in _commits(local):
                 if watch.is_new(result := await local.run_async(watch.rerun, None, watch.since_s)):
-                    yield self._result(call, result)
+                    yield self._result(watch.call, result)
                 await asyncio.wrap_future(commit)
         except NotLocalError as exc:
-            schema_error = exc.schema_error
-        else:
-            raise ClientError("the connection was closed", code="CLOSED")
+            watch.schema_error = exc.schema_error
         dispatcher = self._dispatcher()
-        results = dispatcher.router.watch(watch.query, partial(self._result, call), schema_error)
-        try:
+        with closing(_HostWatch(self, dispatcher, watch)) as host:
             while True:
-                if watch.is_new(result := await dispatcher.run_async(_next(results), None)):
-                    yield self._answered(dispatcher, call, result)
-        finally:
-            dispatcher.forget(results.aclose())
+                result = await dispatcher.run_async(host.next_change(), None)
+                yield self._answered(dispatcher, watch.call, result)
 
 
 class Keyed(Generic[M]):
@@ -291,17 +294,19 @@ class AsyncKeyed(Generic[M]):
         return await self._connection._execute(call, args, kwargs, self._key)
 
 
-class _Watch:
+class _Watch(Generic[R]):
     """An encoded query, with its last result and the rows that it has read."""
 
-    def __init__(self, query: bytes) -> None:
-        self.query, self._read = query, ReadSet()
+    def __init__(
+        self, connection: _Base[Any], call: Query[Any, Any, R], args: Any, kwargs: Any
+    ) -> None:
+        self.call: Query[Any, Any, R] = own_method(Query, call, connection._machine)
+        self.query, self._read = self.call.to_bytes(args, kwargs), ReadSet()
         self._last: ApplyResult | None = None
-
-    @property
-    def since_s(self) -> float | None:
+        self.since_s: float | None = None
         """Only the first result needs a read barrier; the later ones follow the log."""
-        return None if self._last is None else -math.inf
+        self.schema_error: Exception | None = None
+        """Why this code cannot read the state, if that has left the query to the host."""
 
     def rerun(self, state: ReadableState) -> ApplyResult:
         if self._last is None or state.has_changed(self._read):
@@ -309,8 +314,32 @@ class _Watch:
         return self._last
 
     def is_new(self, result: ApplyResult) -> bool:
-        last, self._last = self._last, result
+        last, self._last, self.since_s = self._last, result, -math.inf
         return result != last
+
+
+class _HostWatch:
+    """Continues a watch in the process that runs the node."""
+
+    def __init__(self, connection: _Base[Any], by: MachineDispatcher, watch: _Watch[Any]) -> None:
+        self._dispatcher, self._watch = by, watch
+        decode = partial(connection._result, watch.call)
+        self._results = by.router.watch(watch.query, decode, watch.schema_error)
+
+    async def next_change(self) -> ApplyResult:
+        while True:
+            if self._watch.is_new(result := await anext(self._results)):
+                return result
+
+    def close(self) -> None:
+        self._dispatcher.forget(self._results.aclose())
+
+
+def _commits(local: LocalReader) -> Iterator[Future[None]]:
+    """Yield the next commit before each run of a query, so that none during the run is missed."""
+    while not local.is_closed:
+        yield local.next_commit()
+    raise ClientError("the connection was closed", code="CLOSED")
 
 
 def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyResult:
@@ -318,10 +347,6 @@ def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyRe
         return state.answer(query, read)
     except TypeError as exc:
         raise InvalidCallError(str(exc), code="INVALID_ARGUMENT") from exc
-
-
-async def _next(results: AsyncGenerator[ApplyResult]) -> ApplyResult:
-    return await anext(results)
 
 
 def _check_newer_code(dispatcher: MachineDispatcher) -> None:
