@@ -6,6 +6,11 @@ from argparse import Namespace
 from collections.abc import Mapping
 from typing import Any
 
+import pytest
+
+SET_BY_ALIAS = pytest.StashKey[set[str]]()
+"""The attributes that the project has assigned under their earlier names."""
+
 
 def add_aliases(config: Any, aliases: Mapping[str, str]) -> None:
     """Let some attributes of pytest's `config.option` stand for others.
@@ -26,6 +31,8 @@ def add_aliases(config: Any, aliases: Mapping[str, str]) -> None:
             return super().__getattribute__(meant(name))
 
         def __setattr__(self, name: str, value: Any) -> None:
+            if meant(name) != name:
+                config.stash[SET_BY_ALIAS].add(meant(name))
             super().__setattr__(meant(name), value)
 
         def __delattr__(self, name: str) -> None:
@@ -34,4 +41,5 @@ def add_aliases(config: Any, aliases: Mapping[str, str]) -> None:
         def __reduce__(self) -> tuple[Any, ...]:
             return Namespace, (), vars(self)
 
+    config.stash[SET_BY_ALIAS] = set()
     config.option.__class__ = Options

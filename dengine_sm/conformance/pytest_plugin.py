@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from dengine_sm.conformance._option_aliases import add_aliases
+from dengine_sm.conformance._option_aliases import SET_BY_ALIAS, add_aliases
 
 if TYPE_CHECKING:
     from dengine_sm.conformance._harness.fork_server import ForkServer
@@ -106,6 +106,15 @@ def _seconds(text: str) -> float:
     return float(text)
 
 
+def _subject(config: pytest.Config, flag: str) -> Any:
+    """Return what to report on; another project may use `option.state_machine` for itself."""
+    if _dest(flag) in config.stash[SET_BY_ALIAS]:
+        wants_file = config.option.dengine_sm_json or config.option.dengine_sm_report
+        if not (wants_file or any(one.startswith(f"{__package__}") for one in config.args)):
+            return None
+    return config.getoption(flag)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Report on the plugin that is named, also by a `conftest.py`, whose hook runs first."""
     if config.getoption("--dengine-sm-timeout"):
@@ -114,7 +123,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.stash[TERMINAL] = os.dup(2)
         config.add_cleanup(lambda: os.close(config.stash[TERMINAL]))
     subjects = "state-machine", "commit-log", "backup-target"
-    is_named = any(config.getoption(f"--dengine-sm-{one}") for one in subjects)
+    is_named = any(_subject(config, f"--dengine-sm-{one}") for one in subjects)
     if is_named and not hasattr(config, "workerinput"):
         from dengine_sm.conformance._report import Reporter
         from dengine_sm.errors import DEngineError
@@ -129,7 +138,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
     """Give each failed check of a backup target a finding, without the secrets of the URL."""
     report = yield
-    url = item.config.getoption("--dengine-sm-backup-target")
+    url = _subject(item.config, "--dengine-sm-backup-target")
     if report.failed and call.excinfo and url:
         from dengine_sm.conformance._report import add_finding
 

@@ -14,6 +14,10 @@ def pytest_addoption(parser):
     for name in %r:
         parser.addoption(name, default="own")
 """
+OWN_ATTRIBUTE = """
+def pytest_configure(config):
+    config.option.commit_log = "own"
+"""
 OTHER_PROJECT = """
 import sys, pytest
 
@@ -22,6 +26,7 @@ def test_own(request, record_property):
     assert option("--state-machine") == "given"
     assert option("--backup-target") == option("conformance_profile") == "own"
     assert option("--dengine-sm-state-machine") is None
+    assert request.config.option.commit_log == "own"
     assert "dengine_sm._base.platform" not in sys.modules  # it refuses Windows
     with pytest.raises(pytest.FixtureLookupError):
         request.getfixturevalue("conformance_server")
@@ -73,7 +78,7 @@ def run_pytest(directory, files, *words, **variables):
 
 def test_another_project_keeps_its_names(tmp_path):
     files = {
-        "conftest.py": OWN_OPTIONS % ["--state-machine", "--commit-log"],
+        "conftest.py": OWN_OPTIONS % ["--state-machine", "--conformance-seed"] + OWN_ATTRIBUTE,
         "src/late/conftest.py": OWN_OPTIONS % ["--backup-target", "--conformance-profile"],
         "src/late/test_own.py": OTHER_PROJECT,
     }
