@@ -272,8 +272,10 @@ async def _from_log(
                 break
             if skipped < len(block):
                 rest = EntryBlock.of(block[skipped:])
-                for part in map(versions.admit, parts(rest)) if versions else [rest]:
-                    entries, verdicts = table.admit(part)
+                for part in parts(rest) if versions else [rest]:
+                    entries, verdicts = table.admit(
+                        part, versions.admit(part) if versions else None
+                    )
                     table.answer(await machine.apply_chunk(entries), verdicts)
         if versions is not None:
             versions.report_replay()

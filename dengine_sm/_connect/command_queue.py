@@ -248,7 +248,8 @@ class CommandQueue:
         # The session has expired, and so have those that were idle for longer.
         self._idle_sessions.clear()
         if was_in_doubt:
-            return failure(f"session {session_id} expired", "DEADLINE_EXCEEDED", is_known=False)
+            text = f"session {session_id} expired, or an upgrade has closed it"
+            return failure(text, "DEADLINE_EXCEEDED", is_known=False)
         call.session, call.may_have_run, call.failures = None, False, 1
         return None
 

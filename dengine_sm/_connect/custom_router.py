@@ -9,12 +9,12 @@ from typing import cast
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._connect.command_queue import Call, CommandQueue, NoRetryError
 from dengine_sm._connect.command_socket import CommandClient
-from dengine_sm._connect.custom_socket import OPENING, Outcomes, commit_here, send_envelopes
+from dengine_sm._connect.custom_socket import Outcomes, commit_here, send_envelopes
 from dengine_sm._connect.election import Happened
 from dengine_sm._connect.election_loop import ElectionLoop
 from dengine_sm._connect.fingerprint import FORMAT, CodeFingerprint
 from dengine_sm._connect.router import Router, as_from_server, failure, report_call
-from dengine_sm._connect.start_failures import is_machines_own, not_deployed
+from dengine_sm._connect.start_failures import is_machines_own, not_deployed, other_version
 from dengine_sm.client import Client
 from dengine_sm.client._client import send_envelope
 from dengine_sm.client.watch import wait_for_other
@@ -27,6 +27,9 @@ from dengine_sm.errors import (
     StorageFormatError,
 )
 from dengine_sm.node import Node
+from dengine_sm.node._openings import opening_for, refusing_format
+from dengine_sm.node._session import IS_CUSTOM
+from dengine_sm.node._session_table import Refusal
 
 _WATCH_PAUSE_S = 0.1
 
@@ -35,10 +38,15 @@ class CustomRouter(Router):
     """A `Router` for commands and queries that are bytes."""
 
     def __init__(
-        self, client: Client, election: ElectionLoop | None, same_commands_as: tuple[str, ...]
+        self,
+        client: Client,
+        election: ElectionLoop | None,
+        format: str,
+        same_commands_as: tuple[str, ...],
     ) -> None:
         super().__init__(client, election)
         self._same_commands_as, hosting = same_commands_as, self.hosting
+        self._format, self._opening = format, opening_for([format, *same_commands_as])
         self.queue = CommandQueue(hosting, self.timeout_s)
         self.asked_host: CodeFingerprint | None = None
         """The other process to which the election has last let a query go."""
@@ -79,8 +87,12 @@ class CustomRouter(Router):
         return await self._commit(node, commands) if commands else []
 
     async def _open_sessions(self, node: Node | None, count: int) -> None:
-        outcomes = await self._commit(node, [OPENING] * count)
+        # `commit_here`, also that of 0.6.0, needs an envelope without a command among these.
+        question = [IS_CUSTOM] if self.hosting else []
+        outcomes = (await self._commit(node, question + [self._opening] * count))[-count:]
         for one in outcomes:
+            if isinstance(one, Refusal):
+                raise other_version(self._format, refusing_format(one))
             if isinstance(one, ApplyResult):
                 self.queue.add_session(int.from_bytes(one.value or b"", "big"))
         if error := next((one for one in outcomes if isinstance(one, Exception)), None):
@@ -101,7 +113,7 @@ class CustomRouter(Router):
     def _route_commands(self, is_known: bool) -> Node | None:
         node = self._route(is_known)
         if self.hosting and (host := self.hosting.own.host) and not self.is_understood_by(host):
-            raise not_deployed(self.hosting.own.code.modules[FORMAT], host.modules[FORMAT])
+            raise not_deployed(self._format, host.modules[FORMAT])
         return node
 
     def is_understood_by(self, host: CodeFingerprint) -> bool:

@@ -91,7 +91,13 @@ class CustomServer(CommandServer):
         self._running = asyncio.create_task(self._commit([*map(Envelope, decode(command))]))
 
     async def _commit(self, envelopes: list[Envelope]) -> None:
-        outcomes = await commit_here(self._node, envelopes)
+        strict_version = core_of(self._node).manager.sessions.strict_version
+        if strict_version and OPENING in envelopes:
+            # Only a worker of 0.6.0 or earlier names no version, and that has no strict class.
+            text = f"the service runs {strict_version!r}: this process needs the upgrade"
+            outcomes: Outcomes = [ClientError(text, code="UNIMPLEMENTED")] * len(envelopes)
+        else:
+            outcomes = await commit_here(self._node, envelopes)
         self._write(Answer.APPLIED, encode([*map(_packed, outcomes)]))
 
     def _ask(self, query: bytes) -> None:

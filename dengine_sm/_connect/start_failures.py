@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from dengine_sm._base.format_names import is_older
 from dengine_sm._connect.host import Hosting
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm._rejected import Rejected
@@ -81,3 +82,15 @@ def not_deployed(own: str, deployed: str) -> ConfigError:
         f"the service runs {deployed!r}, and could misread a command of {own!r}; deploy that "
         "version first: only a process that calls serve() does that, and a client deploys nothing"
     )
+
+
+def other_version(own: str, deployed: str) -> DEngineError:
+    """Return the error of a sender to which a strict service has refused a session."""
+    if is_older(own, deployed):
+        return UpgradeRequiredError(
+            f"the service runs {deployed!r}, and takes no command of {own!r}: this process needs "
+            f"the upgrade. The command has not run; start the process with {deployed!r}",
+            expected=own,
+            observed=deployed,
+        )
+    return not_deployed(own, deployed)

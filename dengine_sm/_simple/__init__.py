@@ -21,7 +21,7 @@ import attrs
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import methods_of, signature_of
-from dengine_sm._loader.traits import CUSTOM
+from dengine_sm._loader.traits import CUSTOM, STRICT_CUSTOM
 from dengine_sm._simple import sqlite
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.definition import (
@@ -160,6 +160,11 @@ class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
 
     `snapshot_format` is the machine's version, and `"ClassName/1"` by default. The machine refuses
     to start on the commands of another version, unless `readable_formats` lists it.
+
+    With `class Wallet(SimpleStateMachine, strict=True)`, which subclasses inherit, no command that
+    an older version sends through `connect` reaches `apply`, unless `same_commands_as` lists that
+    version. Its caller gets `UpgradeRequiredError`. Otherwise it runs, and the node warns. A
+    `Client`, HTTP and `Node.propose` name no version, so `apply` has to validate their commands.
     """
 
     __traits__ = CUSTOM
@@ -217,8 +222,10 @@ class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
             raise AttributeError("self.entry is the log's; only a unit test may assign an Entry")
         supplied_to(self)["entry"] = entry
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
+    def __init_subclass__(cls, *, strict: bool | None = None, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+        if strict is not None:
+            cls.__traits__ = STRICT_CUSTOM if strict else CUSTOM
         if not cls.snapshot_format and cls.apply is not SimpleStateMachine.apply:
             cls.snapshot_format = f"{cls.__name__}/1"
 

@@ -210,7 +210,7 @@ def _of_custom_machine(
                 facts["session"] = {"id": str(session_id), "sequence": sequence, "entry": kinds[at]}
             else:
                 if change := change_in(data):
-                    facts["version"] = change._asdict()
+                    facts["version"] = {"old": change.old, "new": change.new}
                 data = unescape(data)
             is_shown = data or filters.has_upkeep or "version" in facts
             if entry.index > log_range.first.index and is_shown:

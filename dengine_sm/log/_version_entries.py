@@ -4,7 +4,11 @@ It is a command with a reserved prefix, so every log and backup carries it, also
 A client's command may have any bytes: one that begins with the prefix is stored escaped.
 
     version entry     the prefix of 28 bytes, "version/1", CBOR [old, new]
+    strict entry      the same with the CBOR map {old: null, new: "strict/1"}
     escaped command   the prefix, "=", the command
+
+A strict entry also closes the sessions. Releases 0.5.0 and 0.6.0 iterate over the CBOR, so they
+read the same two versions from both forms, and stop there.
 """
 
 from __future__ import annotations
@@ -13,10 +17,12 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.format_names import is_older
 from dengine_sm.log._envelopes import Envelope
 
 _PREFIX = b"\xffdengine-sm " + bytes.fromhex("9d41c7e05b2af8366e13b4d97c08a25f")
 _CHANGE, _ESCAPE = _PREFIX + b"version/1", _PREFIX + b"="
+_STRICT = "strict/1"
 
 
 class VersionEntry(bytes):
@@ -30,10 +36,17 @@ class Change(NamedTuple):
 
     old: str
     new: str
+    is_strict: bool = False
 
     def pack(self) -> VersionEntry:
         """Return the entry."""
-        return VersionEntry(_CHANGE + encode([*self]))
+        formats = {self.old: None, self.new: _STRICT} if self.is_strict else [self.old, self.new]
+        return VersionEntry(_CHANGE + encode(formats))
+
+    def leaves(self, current: str) -> bool:
+        """Tell whether it ends a version; nodes that start together each append an entry."""
+        is_overtaken = is_older(self.new, current) and self.old != current
+        return not (is_overtaken or self.new == current)
 
 
 def escape(commands: list[bytes]) -> list[bytes]:
@@ -53,7 +66,8 @@ def reserved_in(stored: Sequence[bytes]) -> list[int]:
 def change_in(stored: bytes) -> Change | None:
     """Return what a version entry says; None for a command."""
     if stored.startswith(_CHANGE) and type(stored) is not Envelope:
-        return Change(*decode(stored[len(_CHANGE) :]))
+        old, new = formats = decode(stored[len(_CHANGE) :])
+        return Change(old, new, is_strict=isinstance(formats, dict))
     return None
 
 

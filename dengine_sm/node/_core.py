@@ -73,6 +73,7 @@ from dengine_sm.node._defragment import Defragmenter
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._openings import formats_in, refusal_by
 from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._process_notes import CheckNote
 from dengine_sm.node._proposer import Proposer
@@ -677,7 +678,7 @@ class NodeCore:
             CommitLogError: also if a node of an earlier release follows the log.
         """
         self.running_here()
-        session_id, sequence, _ = (envelope := Envelope(envelope)).unwrap()
+        session_id, sequence, command = (envelope := Envelope(envelope)).unwrap()
         if sequence and not session_id:
             return ApplyResult(0, Outcome.APPLIED if self.keeps_sessions() else Outcome.REJECTED)
         if not self.keeps_sessions():
@@ -691,6 +692,9 @@ class NodeCore:
         if roll_call is not None and not self.manager.sessions.is_used:
             await roll_call.require_envelope_readers()
         if not sequence:
+            versions = self.manager.versions
+            if versions is not None and not versions.admits_sender(formats_in(command)):
+                return refusal_by(versions.own)
             # Not the entry's index, which a restored log would give to a second session.
             envelope = Envelope.of(secrets.randbits(63) or 1, 0)
         return await self.entrance().propose(envelope)

@@ -36,7 +36,7 @@ from dengine_sm.errors import (
 from dengine_sm.files import is_full_disk
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._version_entries import reserved_in
+from dengine_sm.log._version_entries import change_in, reserved_in
 from dengine_sm.log.contract import Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory
@@ -51,7 +51,7 @@ from dengine_sm.node._rebuild import (
 )
 from dengine_sm.node._replayed_answers import AnswerNotes
 from dengine_sm.node._role import HeadStart
-from dengine_sm.node._session_table import SessionTable
+from dengine_sm.node._session_table import SessionTable, Verdict
 from dengine_sm.node._start_checks import refuse_ahead
 from dengine_sm.node._versions import Versions
 from dengine_sm.snapshots import SnapshotStore
@@ -476,18 +476,17 @@ class MachineManager:
         await self.applying.acquire()  # in half the time of `async with`
         try:
             machine, sessions, verdicts = self.target(), self.sessions, None
+            stored, change = entries, None
             if self.versions is not None:
                 if machine is self.overwritten:
                     raise StateDamagedError(OVERWRITTEN)
-                entries = self.versions.admit(entries)
+                if (change := change_in(stored.payloads[0])) and self.versions.counts(change):
+                    sessions.inherit_from(change.old)
+                entries = self.versions.admit(stored)
                 if entries.format != as_declared(self._directory.format):
                     await self._record_version(machine)
-            if self._has_envelopes(entries):
-                if not self._directory.sessions:
-                    # Before the state changes: a start replays only a table that it finds.
-                    sessions.is_used = True
-                    await self._save_sessions()
-                entries, verdicts = sessions.admit(entries)
+            if self._has_envelopes(stored) or (change and (change.is_strict or sessions.is_used)):
+                entries, verdicts = await self._admit_to_sessions(stored, entries)
             sessions.index = entries.last_id.index
             try:
                 results = await machine.apply_chunk(entries)
@@ -517,6 +516,19 @@ class MachineManager:
             expected = f"last_applied {entries.last_id}"
             raise self._violation("APPLY-2", expected, str(applied), entries)
         return results
+
+    async def _admit_to_sessions(
+        self, stored: EntryBlock, unescaped: EntryBlock
+    ) -> tuple[EntryBlock, list[Verdict]]:
+        sessions = self.sessions
+        if not self._directory.sessions:
+            # Before the state changes: a start replays only a table that it finds.
+            sessions.is_used = True
+            await self._save_sessions()
+        entries, verdicts = sessions.admit(stored, unescaped)
+        if (format := sessions.earlier_sender(verdicts)) is not None and self.versions is not None:
+            self.versions.report_sender(format)
+        return entries, verdicts
 
     def _explain(self, entries: EntryBlock, error: BaseException) -> None:
         """Say where a custom machine has failed; raise `StateDamagedError` if it reports damage."""

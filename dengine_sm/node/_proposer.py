@@ -234,6 +234,13 @@ class Proposer:
             )
         self._appended.clear()
 
+    def refuse_appended(self, refusal: DEngineError, never_runs: Callable[[bytes], bool]) -> None:
+        """Give a known outcome to the batches that no node will execute, even if they commit."""
+        for batch in [one for one in self._appended if all(map(never_runs, one.commands))]:
+            self._appended.discard(batch)
+            self.failed += len(batch.commands)
+            batch.fail(refusal)
+
     async def drain(self) -> None:
         """Wait until all accepted proposals have their results."""
         for batch in self._accepted():

@@ -80,7 +80,7 @@ class Upgrade:
         while not versions.is_own:
             logger.info("the log changes from %r to %r", versions.current, versions.own)
             try:
-                await self._proposer.propose(Change(versions.current, versions.own).pack())
+                await self._proposer.propose(versions.entry())
             except ProposalOutcomeUnknown:  # also if the old nodes' snapshot is being installed
                 await self._proposer.propose(b"")
             await self._applier.wait_applied(0)
@@ -145,7 +145,7 @@ class Upgrade:
             await log.name_version(versions.current)
             # Not through the proposer, which would wait until the entry is applied.
             batch = Batch()
-            batch.add_many([Change(versions.current, versions.own).pack()]).cancel()
+            batch.add_many([versions.entry()]).cancel()
             await self._shared.append(batch)
             index = await self._before_next_entry(log)
             if not index and batch.error is not None:
@@ -190,6 +190,8 @@ class Upgrade:
         if self._versions.is_serving:  # its clients need not wait for the snapshot to fail over
             cause = self._versions.refusal(change.new)
             refusal = NotRunningError(f"{cause}; nothing changed")
+            if (sessions := self._manager.sessions).is_closed_by(change):
+                self._proposer.refuse_appended(refusal, sessions.has_not_run)
             self._proposer.fail(refusal, f"the node stopped ({cause})")
             self._applier.fail(refusal)
         try:

@@ -7,14 +7,15 @@ there. So that this holds, a node takes no snapshot while the log has another ve
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 from dengine_sm._base.format_names import as_declared, is_older
+from dengine_sm._loader.traits import traits_of
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageFormatError, UpgradeRequiredError
-from dengine_sm.log._version_entries import Change, change_in, reserved_in, unescape
+from dengine_sm.log._version_entries import Change, VersionEntry, change_in, reserved_in, unescape
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -36,6 +37,7 @@ class Versions:
         self.alike = {self.own, *getattr(machine, "same_commands_as", ())}
         self._must_list = isinstance(machine, Adapter)
         """Other machines replay an unlisted version with a warning, as they did in 0.4.0."""
+        self._is_strict, self._has_reported_sender = traits_of(machine).is_strict, False
         self._recorded, self._stored_name = recorded and as_declared(recorded), named
         self.is_serving = False
         """Whether the node has brought the log to its own version, and takes commands."""
@@ -101,10 +103,31 @@ class Versions:
             raise self.refusal(self.current)
 
     def counts(self, change: Change) -> bool:
-        """Tell whether an entry changes anything; nodes that start together each append one."""
-        is_overtaken = is_older(change.new, self.current) and change.old != self.current
-        is_repeated = change.new == self.current or (self.is_own and change.new in self.alike)
-        return not (is_overtaken or is_repeated)
+        """Tell whether an entry changes anything for this code."""
+        return change.leaves(self.current) and not (self.is_own and change.new in self.alike)
+
+    def entry(self) -> VersionEntry:
+        """Return the entry that changes the log to this version."""
+        return Change(self.current, self.own, self._is_strict).pack()
+
+    def admits_sender(self, formats: Sequence[str]) -> bool:
+        """Tell whether a sender gets a session, given its format and its `same_commands_as`."""
+        if not formats or formats[0] in self.alike or self.own in formats:
+            return True
+        if not self._is_strict:
+            self.report_sender(formats[0])
+        return not self._is_strict
+
+    def report_sender(self, format: str) -> None:
+        """Warn once that this code runs the commands of a sender that has another version."""
+        if not self._has_reported_sender:
+            self._has_reported_sender = True
+            logger.warning(
+                "%r runs commands that were sent for %.80r by its own rules. If a command has "
+                "changed its meaning, stop the old processes before an upgrade; a "
+                "SimpleStateMachine with strict=True refuses such commands",
+                *(self.own, format),
+            )
 
     def stops_at(self, change: Change) -> bool:
         """Tell whether this code must not apply the entries after a change that counts."""

@@ -1,0 +1,43 @@
+"""The request for a session that names its sender's version, so that a strict node can refuse.
+
+    opening    an envelope of session 0 and sequence 0, with `_SPEAKS` and CBOR [format, ...]
+    refusal    a `Refusal` with `_RUNS` and the node's format
+
+The formats are the sender's `snapshot_format` and its `same_commands_as`. Releases up to 0.6.0
+ignore the command of an opening, and no release logs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from dengine_sm._base.codec import decode, encode
+from dengine_sm.contract import ApplyResult, Outcome
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.node._session_table import Refusal
+
+_SPEAKS, _RUNS = b"\xffspeaks ", b"runs "
+
+
+def opening_for(formats: Sequence[str]) -> Envelope:
+    """Return the request of a sender."""
+    return Envelope.of(0, 0, _SPEAKS + encode([*formats]))
+
+
+def formats_in(command: bytes) -> list[str]:
+    """Return the formats in the command of an opening; a `Client` or an HTTP caller names none."""
+    if command.startswith(_SPEAKS):
+        with suppress(ValueError, TypeError):
+            return [*map(str, decode(command.removeprefix(_SPEAKS)))]
+    return []
+
+
+def refusal_by(format: str) -> Refusal:
+    """Return the answer of a node that has another version."""
+    return Refusal(0, Outcome.REJECTED, _RUNS + format.encode())
+
+
+def refusing_format(refusal: ApplyResult) -> str:
+    """Undo `refusal_by`."""
+    return (refusal.value or b"").removeprefix(_RUNS).decode(errors="replace")

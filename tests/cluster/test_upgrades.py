@@ -1,0 +1,174 @@
+"""Hosts of a custom state machine are upgraded while they write."""
+
+import random
+import sys
+from collections import Counter
+
+import pytest
+from connect.test_whose_code import programs  # noqa: F401 - a fixture
+from releases.processes import Release
+from support.effort import EFFORT
+from support.polling import until
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.variants import usually
+
+pytestmark = pytest.mark.slow
+
+APP = """
+import itertools, json, threading, time
+from pathlib import Path
+from dengine_sm import Rejected, SimpleStateMachine
+
+class App(SimpleStateMachine{strict}):
+    snapshot_format, readable_formats, same_commands_as = "app/{version}", ["app/1"], {same}
+    needs_serve = has_reproducible_snapshots = True
+
+    def __init__(self):
+        self.rows = []
+
+    def apply(self, command):
+        if command.split()[0] not in {verbs}:
+            raise Rejected("unknown command")
+        self.rows.append([*command.decode().split(), {stamp}])
+
+    def query(self, query):
+        return json.dumps(self.rows).encode()
+
+    def save(self, path):
+        path.write_bytes(self.query(b""))
+
+    def load(self, path):
+        self.rows = json.loads(path.read_bytes())
+
+is_over, writers, numbers = threading.Event(), [], itertools.count()
+
+def write(db, verb):
+    db.serve()
+    while not is_over.wait(0.01):
+        name, outcome = f"{{os.getpid()}}-{{next(numbers)}}", "done"
+        try:
+            db.execute(f"{{verb}} {{name}}".encode())
+        except Exception as exc:
+            outcome = type(exc).__name__ if getattr(exc, "outcome_known", True) else "unknown"
+            time.sleep(0.1)
+        with Path(os.environ["ROOT"], "outcomes").open("a") as file:
+            file.write(f"{{name}} {{outcome}}\\n")
+
+def begin(db, verb):
+    for _ in range(2):
+        writers.append(threading.Thread(target=write, args=[db, verb]))
+        writers[-1].start()
+    return os.getpid()
+
+def end():
+    is_over.set()
+    for one in writers:
+        one.join()
+"""
+
+
+def app(version, *, is_strict=True, verbs=(b"app/1", b"app/2"), same=(), stamp="self.entry.format"):
+    strict = ", strict=True" if is_strict else ""
+    return APP.format(version=version, strict=strict, verbs=verbs, same=same, stamp=stamp)
+
+
+class Host:
+    """A process that sends commands with one verb, from two threads."""
+
+    def __init__(self, programs, name, source, verb, python=(sys.executable,)):  # noqa: F811
+        self.program, self._programs = programs.start(name, source, python=python), programs
+        self._prefix = f"{self.program(f'begin(db, {verb!r})')}-"
+
+    def wait_for(self, outcome="done", more=3):
+        def count():
+            all_ = outcomes(self._programs).items()
+            return sum(name.startswith(self._prefix) and one == outcome for name, one in all_)
+
+        before = count()
+        until(lambda: count() >= before + more)
+        return self
+
+    def stop(self):
+        self.program("end()")
+        self.program.stop()
+
+
+def outcomes(programs):  # noqa: F811
+    (path := programs.directory / "outcomes").touch()
+    return dict(line.split() for line in path.read_text().rpartition("\n")[0].splitlines())
+
+
+def final_rows(programs, hosts):  # noqa: F811
+    """Check that the hosts agree with each other and with the callers; return their state."""
+    for host in hosts:
+        host.wait_for().program("end()")
+    rows, *others = [host.program("json.loads(db.query(b''))") for host in hosts]
+    counts = Counter(name for _, name, _ in rows)
+    assert others == [rows] * len(others)
+    assert max(counts.values()) == 1
+    known = {name: one for name, one in outcomes(programs).items() if one != "unknown"}
+    assert {name: one for name, one in known.items() if counts[name] != (one == "done")} == {}
+    return rows
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    return Release.from_history(tmp_path_factory.mktemp("release"), "637d940").python
+
+
+@pytest.mark.parametrize("seed", range(EFFORT))
+@pytest.mark.parametrize("programs", ["postgres", "etcd", "nats"], indirect=True)
+def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # noqa: F811
+    rng = random.Random(f"{programs.location.partition(':')[0]} {seed}")
+    pythons = dict(zip("abc", rng.sample([released, *[[sys.executable]] * 2], 3), strict=True))
+    old = {
+        one: Host(programs, one, app(1, is_strict=False), "app/1", pythons[one]) for one in "abc"
+    }
+    for host in old.values():
+        host.wait_for()
+
+    new, doomed = [], rng.choice("ab")
+    for name, host in old.items():
+        (host.program.kill if name == "a" or rng.random() < 0.5 else host.stop)()
+        if name == doomed:  # before, during or after its change of the version
+            victim = Host(programs, name, app(2), "app/2")
+            victim.program(f"time.sleep({rng.uniform(0, 2)})")
+            victim.program.kill()
+        new.append(Host(programs, name, app(2), "app/2").wait_for())
+        if name == "a":
+            old["c"].wait_for("UpgradeRequiredError", 1)
+
+    rows = final_rows(programs, new)
+    assert {(sent, run) for sent, _, run in rows} == {("app/1", "app/1"), ("app/2", "app/2")}
+
+
+@pytest.mark.parametrize("programs", ["directory"], indirect=True)
+def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released):  # noqa: F811
+    earlier = Host(programs, "a", app(1, is_strict=False), "app/1", released).wait_for()
+    old = Host(programs, "b", app(1), "app/1").wait_for()
+    earlier.wait_for()
+
+    new = Host(programs, "c", app(2), "app/2").wait_for()
+    earlier.wait_for("ClientError")
+    old.wait_for("UpgradeRequiredError")
+
+    assert all(sent == run for sent, _, run in final_rows(programs, [new]))
+
+
+@pytest.mark.parametrize(
+    "programs",
+    usually(["directory", "postgres", "etcd", "nats"], "directory", "postgres"),
+    indirect=True,
+)
+def test_no_call_fails_in_the_two_deploys_that_add_a_command(programs):  # noqa: F811
+    first = app(1, verbs=[b"add"], stamp=None)
+    second = app(2, verbs=[b"add", b"double"], same=["app/1"], stamp=None)
+    hosts = {name: Host(programs, name, first, "add").wait_for() for name in "ab"}
+
+    for verb in ("add", "double"):
+        for name in hosts:
+            hosts[name].wait_for().stop()
+            hosts[name] = Host(programs, name, second, verb).wait_for()
+
+    assert {verb for verb, *_ in final_rows(programs, hosts.values())} == {"add", "double"}
+    assert {*outcomes(programs).values()} == {"done"}
