@@ -1,9 +1,11 @@
 """A class with the four methods and no base class, and a subclass's objects without a node."""
 
+import asyncio
 import copy
 import re
 import sqlite3
 import sys
+import threading
 from contextlib import closing
 from functools import partial
 
@@ -174,6 +176,47 @@ def test_a_mistake_is_named(tmp_path, changes, message):
 async def test_a_load_that_does_nothing_is_noticed(tmp_path):
     with pytest.raises(SnapshotError, match="load has no effect"):
         await totals(type("Forgetful", (Plain,), {"load": lambda *_: None}), tmp_path)
+
+
+@pytest.mark.parametrize("base", [Slotted, Based])
+async def test_an_attribute_that_a_snapshot_loses_is_named_once(tmp_path, caplog, base):
+    class Forgetful(base):
+        unchanged = 0
+
+        def __init__(self, directory):
+            base.__init__(self)
+            self.seen, self._cache, self.lock = [], [], threading.Lock()
+            self.file, self.mean = str(directory / "db"), float("nan")
+
+        def apply(self, command):
+            self.seen.append(command), self._cache.append(command)
+            self.limit, self.unchanged, self.late = 99, 0, "secret"
+            return base.apply(self, command)
+
+    assert await totals(Forgetful, tmp_path) == [52, 104]
+
+    named = re.findall(r"the attribute '(\w+)' differs.*test_plain.py:\d+.* with _", caplog.text)
+    assert (sorted(named), "secret" in caplog.text) == (["late", "limit", "seen"], False)
+
+
+async def test_a_command_after_save_is_no_lost_attribute(tmp_path, caplog):
+    is_saved, has_changed = threading.Event(), threading.Event()
+
+    class Slow(Plain):
+        def load(self, path):
+            super().load(path)
+            if self.total == 2:
+                is_saved.set(), has_changed.wait()
+
+    async with node_of(Slow, tmp_path) as node:
+        await node.propose(b"2")
+        saving = asyncio.create_task(node.take_snapshot())
+        await asyncio.to_thread(is_saved.wait)
+        await node.propose(b"3")
+        has_changed.set()
+        await saving
+
+    assert caplog.text == ""
 
 
 @pytest.mark.slow

@@ -148,7 +148,8 @@ class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
     can reach an answer or the next snapshot.
 
     Keep no state elsewhere: the node tests snapshots by loading them into a second instance. It
-    notices that two instances share their state only if the subclass has a true `len`.
+    notices that two instances share their state only if the subclass has a true `len`. It warns
+    if a public attribute is another scalar there, or a built-in container of another length.
 
     Attributes that are `sqlite3` connections are committed after `__init__`, `load` and each
     command, and rolled back after `Rejected` and `query`. A connection whose file is outside
@@ -156,7 +157,8 @@ class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
 
     A subclass may use `start`, `flush` and the names of the contract's other methods for its own
     purposes, and `vars(self)` has only its attributes. The node calls its version of a contract's
-    method only if that calls `super()`, or is marked with `@typing.override`.
+    method only if that calls `super()`, or is marked with `@override` from `typing` or,
+    on Python 3.11, from `typing_extensions`.
 
     `snapshot_format` is the machine's version, and `"ClassName/1"` by default. The machine refuses
     to start on the commands of another version, unless `readable_formats` lists it.

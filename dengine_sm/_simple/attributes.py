@@ -1,9 +1,18 @@
-"""The attributes of an author's object, whether or not its class has slots."""
+"""Lists the attributes of an author's object, and compares them across `save` and `load`."""
 
 from __future__ import annotations
 
 import inspect
-from typing import Any
+from collections import deque
+from datetime import date
+from enum import Enum
+from functools import cached_property
+from numbers import Number
+from pathlib import Path
+from typing import Any, NamedTuple
+
+_OTHER = object()
+"""Stands for a value that is not compared, such as a lock or a connection."""
 
 
 def slots_of(cls: type) -> list[str]:
@@ -16,3 +25,42 @@ def attributes_of(machine: object) -> dict[str, Any]:
     """Return `vars(machine)` together with the slots that have a value."""
     slots = [name for name in slots_of(type(machine)) if hasattr(machine, name)]
     return {**getattr(machine, "__dict__", {}), **{name: getattr(machine, name) for name in slots}}
+
+
+class _Length(NamedTuple):
+    items: int
+
+
+def outline_of(machine: object, directory: Path) -> dict[str, object]:
+    """Return the public attributes that are scalars, and the lengths of built-in containers."""
+    cls = type(machine)
+    return {
+        name: outline
+        for name, value in attributes_of(machine).items()
+        if isinstance(name, str) and not name.startswith("_")
+        if not isinstance(getattr(cls, name, None), cached_property)
+        if not (isinstance(value, str) and str(directory) in value)  # each instance has its own
+        if (outline := _outline(value)) is not _OTHER
+    }
+
+
+def differences(saved: dict[str, object], machine: object) -> list[str]:
+    """Return the names in an outline that a machine lacks, or has with another value or length."""
+    found = []
+    for name, expected in saved.items():
+        try:
+            observed = _outline(getattr(machine, name))
+            # NaN is the only scalar that differs from itself.
+            is_nan = expected != expected and observed != observed
+            is_kept = observed is _OTHER or observed == expected or is_nan
+        except Exception:
+            is_kept = False
+        if not is_kept:
+            found.append(name)
+    return found
+
+
+def _outline(value: object) -> object:
+    if isinstance(value, dict | list | tuple | set | frozenset | deque | bytearray):
+        return _Length(len(value))
+    return value if isinstance(value, Number | str | bytes | date | Enum | None) else _OTHER

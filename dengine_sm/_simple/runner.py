@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.source_lines import defined_at
 from dengine_sm._rejected import Rejected
 from dengine_sm._simple import sqlite
-from dengine_sm._simple.attributes import slots_of
+from dengine_sm._simple.attributes import differences, outline_of, slots_of
 from dengine_sm._simple.definition import violation
 from dengine_sm._simple.thread import MachineThread
 from dengine_sm.contract import (
@@ -40,6 +42,10 @@ if TYPE_CHECKING:
     from sqlite3 import Connection
 
 _BYTES = (bytes, bytearray, memoryview)
+_NOT_KEPT = (
+    "%s: the attribute %r differs after save and load, so a restart changes it. Write it in "
+    "save%s, and read it in load. If it is no state, begin its name with _, which is exempt"
+)
 _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
 
 
@@ -62,6 +68,8 @@ class Runner(ABC):
         self.entry: Entry | None = None
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
+        self.saved: tuple[LogId, dict[str, object]] = LogId.ZERO, {}
+        """The last entry at the latest `save`, and the outline of the attributes then."""
         self._not_state: set[str] = set()
         """The attributes that the object had before its start."""
         self._slots = slots_of(cls)
@@ -185,6 +193,22 @@ class Runner(ABC):
         if written != [path.name]:
             text = f"{self.cls.__name__}.save: wrote {written or 'nothing'}"
             raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
+        self.saved = self.last, outline_of(self.machine(), self._root)
+
+    def report_differences(self, original: Runner) -> None:
+        """After `load`, warn of each attribute that is not as it was at the original's `save`."""
+        last, outline = original.saved
+        for name in differences(outline, self.machine()) if last == self.last else ():
+            if name not in self._not_state:
+                place = defined_at(self.machine(), "save")
+                warn_once(
+                    "dengine_sm.snapshots",
+                    _NOT_KEPT,
+                    self.cls.__name__,
+                    name,
+                    place,
+                    source=self.cls,
+                )
 
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
         """Call `load`; if that fails, the state is empty again."""

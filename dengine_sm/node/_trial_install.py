@@ -12,6 +12,7 @@ import logging
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from dengine_sm._base.threads import in_thread
@@ -73,7 +74,9 @@ class Trials:
             if self._is_separate is False:
                 raise NotCheckedError(_ELSEWHERE)
             start = _start if self._is_separate else self._start_and_compare
-            await try_install(self._source, snapshot, directory, start, length)
+            await try_install(
+                self._source, snapshot, directory, start, length, self._manager.machine
+            )
         except NotCheckedError as exc:
             if str(exc) != self._not_checked:
                 self._not_checked = str(exc)
@@ -112,10 +115,11 @@ async def try_install(
     directory: Path,
     start: _Start = _start,
     length: int | None = None,
+    writer: StateMachine | None = None,
 ) -> None:
     """Fill a new machine from a verified snapshot, under a new path that is removed afterwards.
 
-    `length` is the `len()` of the machine that wrote it, if that is known.
+    `writer` is the machine that wrote it, and `length` was its `len()`, if these are known.
 
     Raises:
         NotCheckedError: there is no room, or no second machine.
@@ -126,7 +130,7 @@ async def try_install(
     try:
         machine = await _start_empty(source, snapshot, directory / "state", start)
         try:
-            await _install(machine, snapshot, directory, length)
+            await _install(machine, snapshot, directory, length, writer)
         except Exception as exc:
             if is_full_disk(exc) or isinstance(exc, MemoryError):
                 raise NotCheckedError(f"there is no room for a second state: {exc!r}") from exc
@@ -164,7 +168,11 @@ async def _start_empty(
 
 
 async def _install(
-    machine: StateMachine, snapshot: PublishedSnapshot, scratch: Path, length: int | None
+    machine: StateMachine,
+    snapshot: PublishedSnapshot,
+    scratch: Path,
+    length: int | None,
+    writer: StateMachine | None,
 ) -> None:
     metadata, own = snapshot.metadata, format_of(machine)
     if metadata.format not in formats_of(machine):
@@ -179,6 +187,8 @@ async def _install(
     await install_into(machine, metadata, copy)
     if (applied := machine.last_applied()) != metadata.last_included:
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
+    if isinstance(machine, Adapter) and isinstance(writer, Adapter):
+        await machine.runner.thread.run(partial(machine.runner.report_differences, writer.runner))
     # Only "still empty" is certain: a `len()` may be an estimate, and equal states may save apart.
     if length not in (None, empty_len) and await in_thread(length_of, machine) == empty_len:
         raise SnapshotError(f"len() is {empty_len} afterwards, and was {length} (SNAP-2)")
