@@ -6,6 +6,7 @@ import copy
 import operator
 import re
 from collections import abc
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -137,6 +138,9 @@ def arguments_for(random, value, plain):
         return [*simple, near, *same, rows, [*rows], {*rows}, [*rows.values()], [*rows.items()]]
 
     yield ()
+    yield from ((rare,) for rare in ([], {}, set(), slice(None, None, 0), [*plain][::-1]))
+    with suppress(TypeError):  # a `Cell` has no hash
+        yield ({*plain},)
     for _ in range(2 * EFFORT):
         yield from ((one,) for one in pool())
         key, _, one, _, part, *_, values, _ = pool()
@@ -169,7 +173,7 @@ DIFFERENCES = {
     "Order of a set": r"set (__iter__|pop) differs",
     "Order of a table": r"table popitem differs",
     "Some wrong arguments": (
-        r"(set __[ir]?(and|or|sub|xor)__|list pop|.*\.\w+ copy.copy|.*\.items \w+) accepts"
+        r"(set __[ir]?(and|or|sub|xor)__|.*\.\w+ copy.copy|.*\.items \w+) accepts"
         r"|selection\S* (in|__contains__|get) accepts|list __setitem__ raises"
         r"|(dict pop|table pop|selection.* in|selection.* __contains__|.*\.items \w+) unhashable"
     ),
@@ -177,7 +181,6 @@ DIFFERENCES = {
         r"selection ((__iter__|__reversed__|in|__contains__) differs|__getitem__ accepts)"
     ),
     "`selection[key]`": r"selection as a list (__getitem__ \w+|in differs|__contains__ differs)",
-    "`==` on a selection or its views": r"selection(\.\w+)? __(eq|ne)__ differs",
     "Other methods of a selection or its views": (
         r"selection.* (__(del|set)item__|__[ir]?(add|mul)__|append|clear|copy|extend|insert|mapping"
         r"|pop|remove|reverse|sort) raises|selection (__[ir]?or__|fromkeys|popitem|setdefault"
@@ -186,6 +189,36 @@ DIFFERENCES = {
     ),
 }
 """For the differences that the docstrings list: the subjects, operations and how they differ."""
+
+
+def as_documented(kind, name, operation):
+    """Return what to run on Python's collection, where ours takes more kinds of argument."""
+    if (kind, name) == ("list", "pop"):
+        return pop_item_or_slice
+    if kind.startswith("selection") and name in ("__eq__", "__ne__"):
+        return lambda plain, other: operation(comparable(kind.split()[0], plain, other), other)
+    return operation
+
+
+def pop_item_or_slice(plain, place=-1):
+    popped = plain[place]
+    del plain[place]
+    return popped
+
+
+def comparable(kind, plain, other):
+    """Return the rows of a selection or its view as the same kind of collection as another."""
+    rows = [*(plain.items() if isinstance(plain, dict) else plain)]
+    match kind, other:
+        case _, list():
+            return rows
+        case "selection", dict():
+            return dict(rows)
+        case "selection.keys", set():
+            return {*rows}
+        case "selection.items", set():
+            return dict(rows).items()
+    return plain
 
 
 def how_they_differ(kind, expected, observed):
@@ -207,7 +240,8 @@ def differences(kind, value, make):
             if "selection." in kind:  # a view remembers its loops
                 ours = type(ours)(*ours._source())
             before = contents(kind, plain), repr(plain)
-            expected, observed = (outcome(operation, one, arguments) for one in (plain, ours))
+            expected = outcome(as_documented(kind, name, operation), plain, arguments)
+            observed = outcome(operation, ours, arguments)
             how = how_they_differ(kind, expected, observed)
             if not (how or isinstance(observed, Exception)):
                 how = "changes" * (contents(kind, ours) != contents(kind, plain))
@@ -228,3 +262,10 @@ def test_each_operation_gives_pythons_answer_or_is_documented(kind, value, make)
     found = dict(differences(kind, value, make))
 
     assert {what: one for what, one in found.items() if not re.fullmatch(known, what)} == {}
+
+
+@pytest.mark.parametrize("annotation", [dict[int, int], Table[int, int]])
+def test_the_items_of_a_field_take_a_list_for_a_pair(annotation):
+    held, _ = field(annotation, lambda _: {1: 2})(None)
+
+    assert [one in held.items() for one in ([1, 2], [1, 3], [1])] == [True, False, False]

@@ -80,8 +80,8 @@ class Selection(Rows, Generic[K, V]):
     - Iterating a selection: this yields `(key, value)`, and so do `reversed` and slices. `in` finds
       a key or such a pair, also in a slice.
     - `selection[key]`: this is a lookup by key. For a position, write `selection.items()[0]`.
-    - `==` on a selection or its views: it compares with a list in order, and with a dict or set in
-      any order.
+    - `==` on a selection or its views: each compares with a list in order. In any order, a
+      selection compares with a dict, and its keys or items with a set.
     - Other methods of a selection or its views: those that change, concatenate, copy or order a
       list or dict raise. Use the table, `list(...)` or `dict(...)`.
     """
