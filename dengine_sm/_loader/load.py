@@ -17,11 +17,7 @@ from dengine_sm._loader.options import structure_options
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_instance, check_log
 from dengine_sm._loader.trial_run import check_machine
-from dengine_sm._simple.boundary import (
-    adapter_of,
-    construct,
-    is_plain_object,
-)
+from dengine_sm._simple.boundary import adapter_of, construct, is_plain_object
 from dengine_sm._simple.plain import plain_class_of
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import (

@@ -13,9 +13,7 @@ from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._loader.structure import check_can_install
 from dengine_sm._loader.traits import traits_of
-from dengine_sm._simple.boundary import (
-    adapted,
-)
+from dengine_sm._simple.boundary import adapted
 from dengine_sm.contract import SnapshotMetadata, StateMachine, Survives, destroy_method
 from dengine_sm.files import remove_directory
 from dengine_sm.storage._identity import create_identity, identity_of, states_under

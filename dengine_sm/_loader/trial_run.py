@@ -23,9 +23,7 @@ from dengine_sm._base.threads import awaited
 from dengine_sm._loader.capabilities import length_of
 from dengine_sm._loader.source import format_of, install_into
 from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
-from dengine_sm._simple.boundary import (
-    authors_object,
-)
+from dengine_sm._simple.boundary import authors_object
 from dengine_sm._simple.plain import PlainAdapter
 from dengine_sm.contract import (
     Entry,

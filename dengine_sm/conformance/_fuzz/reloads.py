@@ -15,9 +15,7 @@ from operator import ne
 from types import ModuleType
 
 from dengine_sm._simple.attributes import attributes_of
-from dengine_sm._simple.boundary import (
-    authors_object,
-)
+from dengine_sm._simple.boundary import authors_object
 from dengine_sm.conformance._fuzz.divergence import run_on_replicas
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.replicas import Replicas

@@ -14,10 +14,7 @@ import attrs
 
 from dengine_sm._base.inputs import import_object
 from dengine_sm._base.signatures import attribute, signature_of
-from dengine_sm._simple.boundary import (
-    adapted,
-    read_as_author,
-)
+from dengine_sm._simple.boundary import adapted, read_as_author
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._key_value.workload import READS
 from dengine_sm.conformance.workload import Workload
