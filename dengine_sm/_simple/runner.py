@@ -57,7 +57,7 @@ class Runner(ABC):
         directory: private to the machine.
     """
 
-    def __init__(self, cls: type[Any], directory: Path) -> None:
+    def __init__(self, cls: type, directory: Path) -> None:
         self.cls, self.thread = cls, MachineThread(cls.__name__)
         self.machine: Callable[[], Any] = lambda: None
         """Returns the author's object."""

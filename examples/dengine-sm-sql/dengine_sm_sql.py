@@ -46,9 +46,9 @@ class Database(SimpleStateMachine, strict=True):
     snapshot_format = "sql/1"
 
     def __init__(self) -> None:
-        self.db, self.runs = sqlite3.connect(":memory:"), 0
+        self.db, self._runs = sqlite3.connect(":memory:"), 0
         # A limit on steps ends a caller's endless statement at the same point on every replica.
-        self.db.set_progress_handler(lambda: self.is_limited, 20_000_000)
+        self.db.set_progress_handler(lambda: self._is_limited, 20_000_000)
         self.db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 16 << 20)
         self.db.executescript("PRAGMA foreign_keys = ON; PRAGMA temp_store = MEMORY")
         # Replacing a function also covers DEFAULT clauses, which an authorizer does not see.
@@ -59,7 +59,7 @@ class Database(SimpleStateMachine, strict=True):
 
     def apply(self, command: bytes) -> bytes:
         """Run a statement, and return its rows."""
-        self.refusal, self.written, self.is_limited = "", set[str](), False
+        self._refusal, self._written, self._is_limited = "", set[str](), False
         try:
             sql, *parameters = json.loads(command) if command[:1] == b"[" else [command.decode()]
             if not re.match(rf"(?is)(?>\s|--.*?\n|/\*.*?\*/)*({STATEMENTS})\b", sql):
@@ -69,13 +69,13 @@ class Database(SimpleStateMachine, strict=True):
             with self.db:  # rolls back after an exception
                 self.db.execute("BEGIN")
                 # The number keeps sqlite3 from reusing a statement, with its count of steps.
-                self.runs, self.is_limited = self.runs + 1, True
-                rows = self.db.execute(f"/* {self.runs} */ {sql}", parameters).fetchall()
-                self.is_limited = False
-                for table in sorted(self.written):
+                self._runs, self._is_limited = self._runs + 1, True
+                rows = self.db.execute(f"/* {self._runs} */ {sql}", parameters).fetchall()
+                self._is_limited = False
+                for table in sorted(self._written):
                     self.check(table)
         except (sqlite3.Error, ValueError, TypeError, OverflowError, RecursionError) as exc:
-            raise Rejected(self.refusal or str(exc)) from exc
+            raise Rejected(self._refusal or str(exc)) from exc
         return json.dumps(rows, default=bytes.hex).encode() if rows else b"[]"
 
     def query(self, query: bytes) -> bytes:
@@ -109,16 +109,16 @@ class Database(SimpleStateMachine, strict=True):
         """Run a date function that needs neither the clock nor the time zone; refuse all others."""
         times = args[1:] if name == "strftime" else args
         if name not in DATES or not times or re.search(CLOCK, repr(times)):
-            self.refusal = f"this call of {name}() is not deterministic; pass a value instead"
+            self._refusal = f"this call of {name}() is not deterministic; pass a value instead"
             raise ValueError  # sqlite3 discards an exception's message
         return self.plain.execute(f"SELECT {name}({','.join('?' * len(args))})", args).fetchone()[0]
 
     def authorize(self, op: int, table: Any, _: object, schema: object, __: object) -> int:
         """Refuse temporary and virtual tables, and note which tables a statement writes."""
         if op in (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE):
-            self.written.add(table.replace('"', '""'))
+            self._written.add(table.replace('"', '""'))
         if op == sqlite3.SQLITE_CREATE_VTABLE or (op == sqlite3.SQLITE_INSERT and schema == "temp"):
-            self.refusal = "temporary and virtual tables are not replicated"
+            self._refusal = "temporary and virtual tables are not replicated"
             return sqlite3.SQLITE_DENY
         return sqlite3.SQLITE_OK
 
