@@ -18,6 +18,12 @@ PRESENT = ContextVar("present", default=(0, 0))
 """During a query, what `LogClock.present` gave when it began."""
 JUMP_MS = 60_000
 """A wall clock that moves by more has jumped; less is taken for skew or a correction of drift."""
+_STANDS_STILL = (
+    "the wall clock is %s behind the time of an earlier entry: a clock was ahead, or this one is "
+    "wrong. That time never decreases, so entry.time_ms stands still until this clock reaches it. "
+    "Synchronize the clocks of all hosts, and measure durations with entry.elapsed_ms, which runs "
+    "on. In a Machine, self.now and timers follow the wall clock"
+)
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -83,6 +89,8 @@ class LogClock:
     def __init__(self, source: Clock) -> None:
         self._source = source
         self._wall_ms = 0
+        self._has_warned = False
+        """Whether the present standstill of the entries' time has been logged."""
         self._elapsed_at_boot_ms = -source.boot_ms()
         self._wall_at_boot_ms = source.wall_ms() - source.boot_ms()
 
@@ -105,11 +113,19 @@ class LogClock:
         wall_ms, boot_ms = self._source.wall_ms(), self._source.boot_ms()
         before_ms, self._wall_at_boot_ms = self._wall_at_boot_ms, wall_ms - boot_ms
         if (ahead_ms := self._wall_at_boot_ms - before_ms) > JUMP_MS:
-            ahead = timedelta(seconds=round(ahead_ms / 1000))
-            logger.warning("the wall clock has jumped ahead by %s", ahead)
+            logger.warning("the wall clock has jumped ahead by %s", _duration(ahead_ms))
         return wall_ms, self._elapsed_at_boot_ms + boot_ms
 
     def stamp(self) -> tuple[int, int]:
         """Return `(time_ms, elapsed_ms)` for entries that are appended now."""
-        self._wall_ms = max(self._wall_ms, self._source.wall_ms())
+        if (wall_ms := self._source.wall_ms()) >= self._wall_ms:
+            self._wall_ms, self._has_warned = wall_ms, False
+        elif self._wall_ms - wall_ms > JUMP_MS and not self._has_warned:
+            self._has_warned = True
+            logger.warning(_STANDS_STILL, _duration(self._wall_ms - wall_ms))
         return self._wall_ms, self.elapsed_ms()
+
+
+def _duration(ms: int) -> timedelta:
+    # The time in another node's entry may be any number.
+    return timedelta(seconds=min(round(ms / 1000), timedelta.max.days * 86_400))

@@ -11,6 +11,7 @@ Seeds, the order of timers and which entries are rejected are part of that forma
 
 from __future__ import annotations
 
+import logging
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -26,7 +27,7 @@ from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Applying
-from dengine_sm.application._runtime.executor import Answer, Evaluation, logger
+from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.sessions import Sessions
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.application._types.misfits import IS_REPLAYING
@@ -37,6 +38,8 @@ from dengine_sm.errors import DEngineError
 _ANNOUNCEMENTS = ([str, str, int], [str, str, int, int])
 _TIMERS_PER_ENTRY = 64
 _MAX_SESSIONS = 65_536
+
+logger = logging.getLogger("dengine_sm.application")
 
 
 class _ExactSessions(Sessions):

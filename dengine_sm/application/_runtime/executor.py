@@ -5,12 +5,9 @@ Calls run here. `sessions.py`, `users.py`, `due_timers.py` and `maintenance.py` 
 
 from __future__ import annotations
 
-import logging
-import math
 import time
 from collections.abc import Callable, Sequence
 from copy import deepcopy
-from datetime import timedelta
 from functools import lru_cache, partial
 from threading import get_ident
 from typing import Any
@@ -45,15 +42,12 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 _OPEN_SESSION = encode_command(OpenSession())
-_REPORT_S = 60.0
 _BATCH_S, _LONGEST_BATCH_S = 0.02, 0.1
 """A batch ends after this much CPU time, or else wall time.
 
 Waiting for a core or for the GIL must not shrink batches: more of them would add to the load.
 """
 _BATCH_ROWS = 10_000
-
-logger = logging.getLogger("dengine_sm.application")
 
 
 class Evaluation:
@@ -73,7 +67,6 @@ class Evaluation:
         self.sessions = Sessions(self.rows)
         self.keys = IdempotencyKeys(self.rows, newest)
         self.timers = DueTimers(self)
-        self._reported_s = -math.inf
         self.conversion_error = ""
         """Why converting has paused, until the node starts again or the schema changes."""
         self.needs_deploy = False
@@ -107,16 +100,9 @@ class Evaluation:
             self.scope.set_times(self.time_ms, self.elapsed_ms)
 
     def stay_behind(self, log_ms: int) -> None:
-        """Note that the time of the log is ahead; report it if the clock has just jumped back."""
-        if back_ms := wall_clock.record(self.rows, log_ms, self.time_ms, self.elapsed_ms):
+        """Note that the time of the log is ahead; move the schedules if the clock jumped back."""
+        if wall_clock.record(self.rows, log_ms, self.time_ms, self.elapsed_ms):
             periodic.set_back(self.rows, self.time_ms)
-            if time.monotonic() > self._reported_s + _REPORT_S:
-                self._reported_s = time.monotonic()
-                logger.warning(
-                    "the wall clock is %s behind the time of an earlier entry: it was set back, or "
-                    "the clocks of the nodes differ. self.now and timers follow the wall clock",
-                    timedelta(seconds=round(back_ms / 1000)),
-                )
 
     def create(self, version: int) -> None:
         """Begin the state with a version, unless it has begun."""
