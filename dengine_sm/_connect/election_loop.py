@@ -38,6 +38,7 @@ from dengine_sm.errors import ConfigError, StorageLockedError, UpgradeRequiredEr
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._header import own_log_hint
 from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._failed_command import failed_command
 from dengine_sm.node._internal import core_of
 
 _RETRY_MS, _TURN_MS = 50, 250
@@ -145,7 +146,8 @@ class ElectionLoop:
     def _fail(self, error: Exception) -> int:
         """Let calls raise the error of a start; return the pause before the next attempt."""
         hosting = self.hosting
-        if str(error) != str(hosting.own.failure):  # log each failure once, not each attempt
+        # Log each failure once, not each attempt. The node has logged a failed command.
+        if not failed_command(error) and str(error) != str(hosting.own.failure):
             logger.error("%s: cannot host the node: %s", hosting.directory.path, error)
         hosting.end_preparation()
         hosting.report(Failed(error))

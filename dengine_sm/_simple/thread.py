@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.greenlets import is_patched, stay_in
 from dengine_sm._base.loop_guard import settle
+from dengine_sm._base.short_traceback import one_line
 from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
 
 T = TypeVar("T")
@@ -66,8 +67,7 @@ class MachineThread:
             raise NotRunningError(f"{self._name} is stopped")
         if (failure := self.failure) is not None:
             error = CorruptionError if isinstance(failure, StorageError) else NotRunningError
-            text = f"{self._name} has failed: {type(failure).__name__}: {failure}"
-            raise error(text) from failure
+            raise error(f"{self._name} has failed: {one_line(failure)}") from failure
 
     def begin(self, function: Callable[[], object], reply: Reply) -> None:
         """Queue a function; the thread gives its outcome to `reply`."""

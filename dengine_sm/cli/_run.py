@@ -19,6 +19,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.platform import raise_descriptor_limit
+from dengine_sm._base.short_traceback import one_line
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._import_class import import_machine, machine_of_stopped
@@ -42,8 +43,9 @@ from dengine_sm.cli._target import (
 )
 from dengine_sm.cli._types import InputFile, OutputFile, as_typed, file_name
 from dengine_sm.config import NodeConfig
-from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.errors import ConfigError, DEngineError, PluginError
 from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._failed_command import failed_command
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
 
@@ -170,6 +172,12 @@ async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None
     if machine is not None:
         builder.state_machine(import_machine(machine))
     node: Node = build_as(Role(check_server=lambda: _check_server(node)), builder)
+    try:
+        await node.start()
+    except Exception as exc:
+        if failed_command(exc) and not isinstance(exc, PluginError):  # that has its own exit code
+            raise _stopped_itself(node, exc) from exc
+        raise
     async with node, _server(node) as address:
         gc.freeze()  # modules and classes stay: collections need not look at them again
         serving = asyncio.create_task(_until_told(node))
@@ -181,7 +189,12 @@ async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None
             notify("STOPPING=1")
             await node.stop()
         except Exception as exc:
-            raise DEngineError(f"node {config.node.name!r} stopped itself: {exc}") from exc
+            raise _stopped_itself(node, exc) from exc
+
+
+def _stopped_itself(node: Node, error: Exception) -> DEngineError:
+    reason = one_line(error) if failed_command(error) else error
+    return DEngineError(f"node {node.config.node.name!r} stopped itself: {reason}")
 
 
 async def _until_told(node: Node) -> None:

@@ -71,6 +71,7 @@ from dengine_sm.node._auto_restore import (
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._defragment import Defragmenter
 from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._failed_command import failed_command
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._openings import formats_in, refusal_by
@@ -113,6 +114,8 @@ class NodeCore:
     ) -> None:
         self.role, self._shutdown_event = role, shutdown_event
         self.config = config
+        self._is_on_copy = role.is_copy
+        """Whether the directory is temporary, so that no advice may name it."""
         self.source = source
         self.log = log
         self.shared = cast("SharedCommitLog", log) if log.is_shared else None
@@ -365,6 +368,7 @@ class NodeCore:
         log = checked_log(config.log.engine, config)
         role = Role(waiting_workers=lambda: [True])  # the copy needs no snapshot at its stop
         core = NodeCore(self.source, log, config, self._clock_source, role)
+        core._is_on_copy = True
         await core.start()
         await core.stop()
 
@@ -617,7 +621,11 @@ class NodeCore:
     def _fail(self, error: BaseException) -> None:
         """Stop because log or machine failed. No entry is skipped to go on (NODE-8)."""
         if self.failure is None:
-            logger.error("node %s stops: %s", self.config.node.name, error)
+            if (failed := failed_command(error)) is not None:
+                is_shared = self.shared is not None
+                failed.report(error, self.config, is_shared=is_shared, is_copy=self._is_on_copy)
+            else:
+                logger.error("node %s stops: %s", self.config.node.name, error)
             self.failure = error
             # A built-in machine diverges only on a faulty disk, which a restart may well repair.
             if isinstance(error, StateDivergenceError) and self.manager.versions is not None:

@@ -16,6 +16,7 @@ from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import as_custom, as_declared, check_readable, is_older
 from dengine_sm._base.library_errors import is_error
 from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.short_traceback import one_line
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm._base.threads import in_thread
@@ -40,7 +41,7 @@ from dengine_sm.log._version_entries import change_in, reserved_in
 from dengine_sm.log.contract import Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._failed_command import locate, report_failed_command
+from dengine_sm.node._failed_command import FailedCommand, locate
 from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.node._rebuild import (
     begin_state,
@@ -119,7 +120,6 @@ class MachineManager:
         self._abilities = abilities
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._rebuild: _Rebuild | None = None
-        self._damaged_at = 0
         if (converting := abilities.conversion) is not None:
             converting.use_machine(source)
 
@@ -531,14 +531,16 @@ class MachineManager:
         return entries, verdicts
 
     def _explain(self, entries: EntryBlock, error: BaseException) -> None:
-        """Say where a custom machine has failed; raise `StateDamagedError` if it reports damage."""
+        """Note where a custom machine has failed; raise `StateDamagedError` if that is damage."""
+        failed = FailedCommand.of(self._source.name, self.target(), entries, error)
         if isinstance(error, CorruptionError):
-            if self._damaged_at == entries.first_index:  # a rebuild has not helped: the node stops
-                report_failed_command(self._source.name, entries, error)
-            self._damaged_at, (place, _) = entries.first_index, locate(entries, error)
-            raise StateDamagedError(f"{error}{raised_at(error)}, while applying {place}") from error
+            text = (
+                f"{one_line(error)}{raised_at(error)}, while applying {locate(entries, error)[0]}"
+            )
+            failed.mark(damage := StateDamagedError(text))  # in case a rebuild does not help
+            raise damage from error
         if not (isinstance(error, StorageError) and is_full_disk(error)):  # then the node waits
-            report_failed_command(self._source.name, entries, error)
+            failed.mark(error)
 
     async def reopen(self) -> None:
         """Stop and start the machine that entries go to, after a write that failed."""

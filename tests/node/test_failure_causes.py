@@ -242,7 +242,7 @@ async def test_any_error_of_a_command_names_its_position(tmp_path, caplog, kind,
             await node.propose_many([b"1", b"2", b"close", b"4"])
         await until_async(lambda: node.status().failure)
 
-    for text in ("1 to 4, of which it held 3", "in close_account", "DATA --until 2"):
+    for text in ("1 to 4, of which it held 3", "in close_account", "--until 2 --target"):
         assert text in caplog.text
 
 

@@ -133,7 +133,7 @@ async def test_a_command_that_raises_is_logged_with_its_position(tmp_path, caplo
         with pytest.raises(ProposalOutcomeUnknown):
             await node.propose_many([b"1", b"2", b"three", b"4"])
 
-    for text in ("ValueError", "1 to 4, of which it held 3", "in accepts", "DATA --until 2"):
+    for text in ("ValueError", "1 to 4, of which it held 3", "in accepts", "--until 2 --target"):
         assert text in caplog.text
     async with node_of(wallet(1, accepts=lambda _, entry: entry.data.isdigit()), tmp_path) as node:
         assert await total(node) == 7

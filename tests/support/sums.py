@@ -1,12 +1,13 @@
 """A custom state machine that adds numbers, in several versions, and as the backend `sum`."""
 
+import json
 import os
 import signal
 import sys
 
 import attrs
 
-from dengine_sm import Backend, Rejected, SimpleStateMachine, connect, hookimpl
+from dengine_sm import Backend, Rejected, SimpleStateMachine, StorageError, connect, hookimpl
 
 
 class Sum(SimpleStateMachine):
@@ -61,3 +62,32 @@ if __name__ == "__main__":
     with connect(Sum, sys.argv[1], host=True):
         print("hosting", flush=True)
         sys.stdin.read()
+
+
+class Brittle(Sum):
+    """It has a command for each kind of exception that would fill a log."""
+
+    def apply(self, command):
+        match command.split()[0]:
+            case b"deep":
+                self.descend()
+            case b"chained":
+                self.chain(20)
+            case b"group":
+                raise ExceptionGroup("many", [*map(KeyError, range(50))])  # group
+            case b"wordy":
+                raise ValueError("a line\n" * 10_000)  # wordy
+            case b"secret":
+                int(command)  # secret
+            case b"storage":
+                raise StorageError("a line\n" * 10_000)  # storage
+        return super().apply(command)
+
+    def descend(self, depth=100):
+        return [self.descend(depth - 1) for _ in "x"] if depth else json.loads("")  # deep
+
+    def chain(self, depth):
+        try:
+            self.chain(depth - 1) if depth else self.descend()
+        except ValueError as exc:
+            raise ValueError(depth) from exc  # chained

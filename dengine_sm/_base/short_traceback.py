@@ -1,0 +1,59 @@
+"""An exception of an author's code in a few lines, however deep, chained or wordy it is."""
+
+from __future__ import annotations
+
+import linecache
+from traceback import walk_tb
+
+from dengine_sm._base.inputs import printable
+from dengine_sm._base.password_masking import masked_command
+from dengine_sm._base.source_lines import running_at
+
+_MOST_CHARS = 300
+
+
+def one_line(error: BaseException) -> str:
+    """Return the type and the start of the message, which may quote the secrets of a command."""
+    try:
+        text = masked_command(str(error)[: 10 * _MOST_CHARS])
+    except Exception:  # the author's `__str__`
+        text = "<str() failed>"
+    return _cut(f"{type(error).__name__}: {text}" if text else type(error).__name__)
+
+
+def short_traceback(error: BaseException) -> str:
+    """Return at most 18 lines about an error and its first cause, without the node's own frames."""
+    lines = ["Traceback (shortened, most recent call last):", *_frames(error), one_line(error)]
+    lines += [_cut(str(note)) for note in getattr(error, "__notes__", ())[-1:]]
+    if (cause := _first_cause(error)) is not error:
+        lines += ["Its first cause:", *_frames(cause), one_line(cause)]
+    return "\n".join(lines)
+
+
+def _frames(error: BaseException) -> list[str]:
+    """Show where the author's code was entered and left, and where the error was raised."""
+    stack, lines = [*walk_tb(error.__traceback__)], []
+    own_line = running_at(stack)
+    outside = [one for one in stack if running_at([one])]
+    own = [one for one in outside if running_at([one]) == own_line]
+    for frame, number in dict.fromkeys([*outside[:1], *own[-1:], *stack[-1:]]):
+        file = frame.f_code.co_filename
+        lines.append(printable(f'  File "{file}", line {number}, in {frame.f_code.co_name}'))
+        if source := linecache.getline(file, number or 0, frame.f_globals).strip():
+            lines.append(f"    {_cut(source)}")
+    return lines
+
+
+def _first_cause(error: BaseException) -> BaseException:
+    seen = set()  # a chain may be a cycle
+    while id(error) not in seen:
+        seen.add(id(error))
+        if isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        else:
+            error = (error.__cause__ if error.__suppress_context__ else error.__context__) or error
+    return error
+
+
+def _cut(text: str) -> str:
+    return printable(text[:_MOST_CHARS]) + ("..." if len(text) > _MOST_CHARS else "")
