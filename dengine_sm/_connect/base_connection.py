@@ -95,6 +95,7 @@ class BlockingBase(BaseConnection):
 
     def open(self) -> None:
         """Wait until there is a node to call; a client on a directory waits for the service."""
+        self._opener.refuse_self_call("open")
         dispatcher = self._dispatcher()
         dispatcher.run(dispatcher.router.wait_ready(), None)
 
@@ -116,12 +117,14 @@ class BlockingBase(BaseConnection):
         """
         if is_own_thread():
             raise RuntimeError(_OWN_THREAD)
+        self._opener.refuse_self_call("serve")
         return Serving(self, self._opener)
 
     def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
         if is_own_thread():
             raise RuntimeError(_OWN_THREAD)
+        self._opener.refuse_self_call("close")
         self._opener.close()
 
     def metrics(self) -> str:
@@ -155,6 +158,7 @@ class AsyncBase(BaseConnection):
 
     async def open(self) -> None:
         """Wait until there is a node to call; see `Connection.open`."""
+        self._opener.refuse_self_call("open")
         dispatcher = self._dispatcher()
         await dispatcher.run_async(dispatcher.router.wait_ready(), None)
 
@@ -163,10 +167,12 @@ class AsyncBase(BaseConnection):
 
         Use `async with connection.serve():`, or await it. Outside an event loop, it blocks.
         """
+        self._opener.refuse_self_call("serve")
         return AsyncServing(self, self._opener)
 
     async def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
+        self._opener.refuse_self_call("close")
         await asyncio.shield(in_daemon(self._opener.close, "dengine_sm close"))
 
     async def metrics(self) -> str:

@@ -34,6 +34,7 @@ from dengine_sm._connect.processes import LiveProcesses
 from dengine_sm._connect.serving import NodeRunner
 from dengine_sm._connect.start_failures import StartFailures
 from dengine_sm._history.shared_log import unopened_log
+from dengine_sm._simple.thread import OWNER
 from dengine_sm.errors import ConfigError, StorageLockedError, UpgradeRequiredError
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._header import own_log_hint
@@ -74,6 +75,7 @@ class ElectionLoop:
 
     async def run(self) -> None:
         """Host or stand by, until `close`."""
+        OWNER.set(self.hosting)
         try:
             if self.hosting.directory.host:
                 self.hosting.note_command()

@@ -10,9 +10,11 @@ import os
 
 from dengine_sm._base.format_names import is_older
 from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.self_calls import SelfCallError
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm._rejected import Rejected
 from dengine_sm.errors import (
+    ClientError,
     ConfigError,
     DEngineError,
     PluginError,
@@ -23,6 +25,7 @@ from dengine_sm.errors import (
     StorageFormatError,
     UpgradeRequiredError,
 )
+from dengine_sm.node._failed_command import failed_command
 
 _AFTER_LASTING_MS = 10_000
 """After a lasting failure, only a call that comes so much later causes another start."""
@@ -73,7 +76,11 @@ class StartFailures:
 
 def is_machines_own(error: Exception) -> bool:
     """Tell whether a failed start has passed on what a state machine raised."""
-    return isinstance(error, Rejected | QueryError) or not isinstance(error, DEngineError)
+    if isinstance(error, ClientError) and failed_command(error):  # of a call in `apply`
+        return True
+    return isinstance(error, Rejected | QueryError | SelfCallError) or not isinstance(
+        error, DEngineError
+    )
 
 
 def not_deployed(own: str, deployed: str) -> ConfigError:

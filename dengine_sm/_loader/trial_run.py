@@ -8,6 +8,7 @@ import shutil
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, suppress
+from contextvars import copy_context
 from hashlib import shake_128
 from pathlib import Path
 from traceback import walk_stack
@@ -132,7 +133,8 @@ class _Run:
 
     def check(self) -> list[str]:
         """Return the findings."""
-        thread = threading.Thread(target=self._run_and_clean_up, daemon=True)
+        run = copy_context().run  # as for the threads of a node
+        thread = threading.Thread(target=run, args=[self._run_and_clean_up], daemon=True)
         thread.start()
         while True:
             progress = self._progress()

@@ -8,6 +8,7 @@ import queue
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.greenlets import is_patched, stay_in
@@ -18,6 +19,16 @@ from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
 T = TypeVar("T")
 Reply: TypeAlias = Callable[[Any], object]
 """Gets what a function has returned or raised. It must neither block nor raise."""
+OWNER = ContextVar[object]("owner", default=None)
+"""Identifies the host of the machines that are started in this context; `connect` sets it."""
+
+
+class _Current(threading.local):
+    owner: Any = None
+    """In a machine's thread, the `OWNER` at its start. No other thread inherits it."""
+
+
+current = _Current()
 
 
 class MachineThread:
@@ -44,7 +55,10 @@ class MachineThread:
         self._calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]
         self._calls = queue.SimpleQueue()
         self._thread = threading.Thread(
-            target=self._serve, args=[self._calls], name="dengine-sm-machine", daemon=True
+            target=self._serve,
+            args=[self._calls, OWNER.get()],
+            name="dengine-sm-machine",
+            daemon=True,
         )
         self._thread.start()
         self.is_started = True
@@ -112,8 +126,10 @@ class MachineThread:
         return _result(outcomes.pop())
 
     @staticmethod
-    def _serve(calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]) -> None:
-        pid = os.getpid()
+    def _serve(
+        calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None], owner: object
+    ) -> None:
+        pid, current.owner = os.getpid(), owner
         while call := calls.get():
             if is_patched():  # otherwise the kit would blame `apply` for reading the pid (DET-2)
                 stay_in(pid)

@@ -1,0 +1,117 @@
+"""Calls that a custom state machine makes to connections, from its own thread."""
+
+import asyncio
+
+import pytest
+from connect.test_custom_machines import data as data
+from connect.test_custom_machines import where as where
+from connect.test_urls import url as url
+from support.sums import Sum
+
+from dengine_sm import ClientError, DEngineError, QueryError, connect, connect_async
+
+REFUSAL = "Calling cannot call its own node .* would wait for itself"
+
+
+def calling(method, call):
+    """Return a machine that makes a call in one method, unless its state is empty."""
+
+    def with_call(self, argument):
+        answer = getattr(Sum, method)(self, argument)
+        if self.total:
+            call()
+        return answer
+
+    return type("Calling", (Sum,), {method: with_call, "__module__": __name__})
+
+
+def test_each_call_that_would_wait_for_the_machine_is_refused(where):
+    machine = calling("query", lambda: calls.pop()())
+    awaited = connect_async(machine, where)
+
+    async def watch():
+        await anext(awaited.watch(b"total"))
+
+    with connect(machine, where) as own, connect(machine, where) as second:
+        next(begun := own.watch(b"total"))
+        own.execute(b"add 1")
+        calls = [
+            lambda: own.execute(b"add 1"),
+            lambda: own.query(b"total"),
+            lambda: next(own.watch(b"total")),
+            lambda: next(begun),
+            own.close,
+            lambda: second.execute(b"add 1"),
+            lambda: asyncio.run(awaited.execute(b"add 1")),
+            lambda: asyncio.run(awaited.query(b"total")),
+            lambda: asyncio.run(watch()),
+        ]
+        while calls:
+            with pytest.raises(QueryError, match=REFUSAL):
+                own.query(b"total")
+
+        assert own.execute(b"add 1") == b"2"
+
+
+def test_a_call_in_apply_stops_the_node_also_at_a_replay(where, caplog):
+    def call():
+        with connect(machine, where) as second:
+            second.query(b"total")
+
+    with connect(machine := calling("apply", call), where) as own:
+        with pytest.raises(ClientError, match=REFUSAL):
+            own.execute(b"add 1")
+        with pytest.raises(ClientError, match=f"cannot start.*{REFUSAL}"):
+            own.query(b"total")
+
+    assert 'second.query(b"total")' in caplog.text
+
+
+@pytest.mark.slow
+def test_a_call_in_apply_through_the_node_of_a_client_fails_too(url):
+    machine = calling("apply", lambda: client.query(b"total"))
+
+    with (
+        connect(machine, url) as own,
+        connect(machine, url, host=False) as client,
+        pytest.raises(ClientError, match=f"Calling has raised NoRetryError.*{REFUSAL}"),
+    ):
+        own.execute(b"add 1")
+
+
+def test_a_call_in_save_does_not_hold_up_the_stop(data, caplog):
+    with connect(calling("save", lambda: own.query(b"total")), data) as own:
+        own.execute(b"add 1")
+
+    assert "would wait for itself" in caplog.text
+
+
+def test_a_call_in_load_is_named_at_the_start(data, caplog):
+    with connect(Sum, data) as earlier:
+        earlier.execute(b"add 1")
+    own = connect(calling("load", lambda: own.query(b"total")), data)
+
+    with own:
+        assert own.query(b"total") == b"1"  # from a replay
+        assert "would wait for itself" in caplog.text
+
+
+def test_a_call_in_the_loaders_trial_is_refused(data):
+    class Calling(Sum):
+        def __init__(self):
+            own.query(b"total")
+
+    with pytest.raises(DEngineError, match=REFUSAL), (own := connect(Calling, data)):
+        pass
+
+
+def test_calls_that_do_not_wait_for_the_machine_work(data):
+    seen = []
+    machine = calling(
+        "apply", lambda: seen.append((other.query(b"total"), own.status()["backend"]))
+    )
+
+    with connect(machine, data) as other, connect(machine, data / ".inner") as own:
+        own.execute(b"add 1")
+
+    assert seen == [(b"0", "Calling")]
