@@ -82,6 +82,7 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
         later += [name for _, name in parts]
         if number < branch:
             records += [layout.end_name(number, one) for one in found.ends]
+            records += [layout.saving_name(number, one) for one in found.closings]  # after a kill
             records += [layout.closing_name(number, one) for one in found.closings]
             records.append(layout.branch_name(number))
     return groups

@@ -5,6 +5,7 @@
     log/BRANCH/FIRST-LAST           a range that was merged from others, and replaces them
     ends/BRANCH/INDEX               a `Mark`; shows that ranges up to the index have existed
     closed/BRANCH/INDEX             empty; the writer acknowledges no command after the index
+    closed/BRANCH/INDEX-saving      empty; exists while the writer uploads a snapshot at the index
     snapshots/BRANCH/INDEX[-COPY]   a `Manifest`, written after its parts
     parts/BRANCH/INDEX-UPLOAD/N     a piece of a snapshot's tar archive, or of a large range
 
@@ -31,7 +32,8 @@ A restored directory opens a new branch, and so does a writer that has purged en
 uploaded them. `auto_restore` first creates a branch without a parent or objects, which fences the
 previous writer; readers skip it. A writer with `auto_restore` creates a closing object in answer to
 a fence, and at a clean stop. It deletes that object when it starts again. Release 0.5.0 ignores
-closing objects, and writes none.
+closing objects, and writes none. Release 0.6.0 takes a `-saving` object for a closing object, which
+is correct: the log is shipped before either is created.
 
 A writer reads its mark before each upload, and replaces the mark before it deletes ranges. So a
 second writer notices the first even after a merge. A mark is written about once a minute and at a
@@ -211,6 +213,11 @@ def end_name(branch: int, last_index: int) -> str:
 def closing_name(branch: int, last_index: int) -> str:
     """Return the name of a closing object."""
     return f"closed/{branch:08}/{last_index:020}"
+
+
+def saving_name(branch: int, last_index: int) -> str:
+    """Return the name of the closing object that announces a snapshot."""
+    return f"{closing_name(branch, last_index)}-saving"
 
 
 def list_closings(target: BackupTarget, branch: int) -> Sequence[str]:

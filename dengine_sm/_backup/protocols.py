@@ -50,11 +50,14 @@ class ShippedNode(Protocol):
 
     async def take_snapshot(self) -> PublishedSnapshot: ...
 
+    async def take_last_snapshot(self) -> PublishedSnapshot:
+        """Take a snapshot that has the whole log; the gate is closed."""
+
     def settings(self) -> dict[str, Any]:
         """Return what a node that restores itself from this backup has to know."""
 
-    def kept_count(self, starts: Iterable[tuple[float, int]]) -> int:
-        """Return how many starts are retained now; see `_retention.kept_count`."""
+    def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
+        """Return how many starts are retained now; more after a restart, which `is_extra`."""
 
 
 class BackupClock(Protocol):

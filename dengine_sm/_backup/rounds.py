@@ -20,8 +20,9 @@ from dengine_sm._backup.ownership import Note, write_note
 from dengine_sm._backup.protocols import BackupClock, Gate, ShippedNode
 from dengine_sm._backup.ranges import KnownRanges
 from dengine_sm._backup.retries import BRIEF_S, RetryingTarget
-from dengine_sm._backup.takeover import handover_s
+from dengine_sm._backup.takeover import handover_s, saving_s
 from dengine_sm._backup.writer import BranchWriter, OtherWriterError, Source
+from dengine_sm._base.format_names import is_built_in
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm.backup import BackupTarget, ObjectExistsError, ObjectMissingError
 from dengine_sm.contract import LogId
@@ -249,7 +250,24 @@ class Rounds:
         if not writer.is_closed:
             self._copy_log(writer)
             if writer.is_restorable:  # otherwise a successor restores an earlier branch
-                writer.close()
+                # A stopping node has taken its snapshot by now, or has left that to a worker.
+                is_at_hand = not self.is_stopping or self._stored_snapshot(writer.end) is not None
+                writer.close(offers_snapshot=self.hands_over_state and is_at_hand)
+
+    @property
+    def hands_over_state(self) -> bool:
+        """Whether a successor needs a snapshot, since its code may give commands other results."""
+        return self._node.gate is not None and not is_built_in(self.format)
+
+    def _stored_snapshot(self, index: int) -> PublishedSnapshot | None:
+        newest = self._node.newest_snapshot
+        return newest if newest and newest.metadata.last_included.index == index else None
+
+    def last_snapshot(self, index: int) -> PublishedSnapshot:
+        """Return a snapshot at the end of a closed log; raise `TimeoutError` if it is too late."""
+        return self._stored_snapshot(index) or asyncio.run_coroutine_threadsafe(
+            self._node.take_last_snapshot(), self._loop
+        ).result(saving_s(self._interval_s))
 
     def _reopen(self) -> BranchWriter:
         files, last = self._node.data_dir / "log", self._node.log.last_log_id.index

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from dengine_sm._backup.protocols import BackupClock, ShippedNode
@@ -29,6 +31,8 @@ CLOSE_S, BRIEF_CLOSE_S = 10.0, 1.0
 """How long a close waits for a target that has not failed; and in an outage, or for upkeep that
 the next run can do as well."""
 _POLL_S = 0.05
+
+logger = logging.getLogger("dengine_sm.backup")
 
 
 class Schedule:
@@ -53,7 +57,7 @@ class Schedule:
         """Whether a check has asked for a snapshot that is not uploaded yet."""
         self._is_renewing = False
         """From such a check until the expiry after the upload, which no later run would do."""
-        self._has_shipped_rest = False
+        self._has_shipped_rest = self._has_tried_expiry = False
 
     def flush(self, erases: bool) -> Future[Exception | None]:
         """Have the next step do a `Shipper.flush`; the result is what has failed, if anything."""
@@ -69,6 +73,13 @@ class Schedule:
 
     def step(self, now: float) -> float | None:
         """Do what is due; return when the next step is, or None after the last one."""
+        due_s = self._step(now)
+        if due_s is None and (writer := self._rounds.writer) and writer.is_saving:
+            with suppress(Abandoned):
+                self._leave_snapshot(writer)
+        return due_s
+
+    def _step(self, now: float) -> float | None:
         self.wake.clear()
         is_last = self._closing_s < math.inf
         flushes = [self._flushes.popleft() for _ in range(len(self._flushes))]
@@ -81,6 +92,30 @@ class Schedule:
             for _, done in flushes:
                 done.set_result(error)
         return None if is_last else self._due_s()
+
+    def _leave_snapshot(self, writer: BranchWriter) -> None:
+        """Upload the snapshot that a closed branch has announced; no commit depends on it."""
+        rounds, since = self._rounds, self._node.log.bytes_since
+
+        def while_awaited(request: Callable[[], T]) -> T:
+            rounds.require_wanted()
+            # A late snapshot could contradict the state from which the successor has answered.
+            if writer.is_succeeded():
+                raise TimeoutError("the next instance has not waited for it")
+            return request()
+
+        try:
+            if writer.snapshot < writer.end:
+                log_bytes = since(writer.snapshot or writer.branch.start.index)
+                snapshot = while_awaited(partial(rounds.last_snapshot, writer.end))
+                target = rounds.target.through(while_awaited)
+                Keeper(target, rounds, writer, self._clock.wall).upload(snapshot, log_bytes)
+        except Exception as exc:  # also a bug of the machine
+            text = "%s: gets no last snapshot, so the next instance replays the log: %r"
+            logger.warning(text, rounds.note.target, exc)
+        rounds.require_wanted()
+        with suppress(Exception):  # the successor's wait is limited
+            writer.end_saving()
 
     def _due_s(self) -> float:
         if self._rounds.writer is None:
@@ -143,7 +178,7 @@ class Schedule:
             self._heal(keeper)
             if erased is not None:
                 keeper.erase_before(erased)
-            elif self._owes_expiry and keeper.expire(self._node.kept_count):
+            elif self._expire(keeper):
                 self._check_due_s = -math.inf  # merging needs a new listing
             else:
                 self._merging = keeper.merge()
@@ -156,6 +191,15 @@ class Schedule:
             rounds.report("upkeep", None)
         elif is_check:
             rounds.report("upkeep", None)
+
+    def _expire(self, keeper: Keeper) -> bool:
+        """Delete the history that a new snapshot has displaced; tell whether there was any."""
+        is_first, self._has_tried_expiry = not self._has_tried_expiry, True
+        if self._owes_expiry:
+            return keeper.expire(self._node.kept_count)
+        # A displaced writer deletes nothing for its last snapshot, so its successor has to.
+        is_owed = is_first and self._rounds.hands_over_state
+        return is_owed and keeper.expire(partial(self._node.kept_count, is_extra=True))
 
     def _writer(self, keeper: Keeper) -> BranchWriter:
         writer = self._rounds.writer or self._rounds.run(self._clock.now(), is_urgent=True)
@@ -226,7 +270,8 @@ class Schedule:
         rounds.require_wanted()
         # The next host need not wait for a snapshot, unless it is overdue or a restore needs it.
         is_late, may_wait = self._is_late(), self.is_checked and not self._is_renewing
-        gives_up = is_late and may_wait and bool(rounds.shipped)
+        is_announced = rounds.writer is not None and rounds.writer.is_saving
+        gives_up = is_late and may_wait and bool(rounds.shipped) and not is_announced
         is_urgent = gives_up or (is_late and not self._has_shipped_rest)
         if is_urgent or now >= rounds.due_s:
             with suppress(Exception):  # the round has reported it

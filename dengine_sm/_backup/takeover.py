@@ -43,6 +43,7 @@ from dengine_sm.snapshots import SnapshotStore
 
 _LOOKS = 50
 """How often a successor looks for the closing object while it waits."""
+_SAVING_S = 20.0
 
 logger = logging.getLogger("dengine_sm.backup")
 
@@ -50,6 +51,11 @@ logger = logging.getLogger("dengine_sm.backup")
 def handover_s(interval_s: float) -> float:
     """Return how long a successor waits for a writer; a short interval makes no request faster."""
     return 3 * max(interval_s, BackupSection().interval_s)
+
+
+def saving_s(interval_s: float) -> float:
+    """Return how much longer it waits for a snapshot that the writer has announced."""
+    return max(_SAVING_S, handover_s(interval_s))
 
 
 def has_backup(target: BackupTarget) -> bool:
@@ -73,7 +79,8 @@ class Takeover:
     2. Create the next record as a fence. That branch stays empty, and readers skip it.
     3. Wait for the writer's closing object, for `handover_s` at most.
     4. Read what was shipped meanwhile. That includes all that the writer has reported as shipped.
-    5. Create the record after the fence, which fails if another takeover has made it its fence.
+    5. For a custom machine, wait for the writer's last snapshot, for `saving_s` at most.
+    6. Create the record after the fence, which fails if another takeover has made it its fence.
 
     Args:
         target: has a backup.
@@ -172,6 +179,8 @@ class Takeover:
                 yield from self._news()
 
         create_log(data_dir / "log", start := self._last, (time_ms, 0), blocks())
+        if not is_built_in(stored) and start != self._last:
+            self._fetch_last_snapshot(data_dir / "snapshots", start)
         note, index = attrs.evolve(note, place=place_of(data_dir)), self._last.index
         self._open_branch(fence + 1, note.owner, self._backup.parent_at(index))
         write_note(data_dir, note)
@@ -184,12 +193,15 @@ class Takeover:
 
     def _news(self) -> Iterator[EntryBlock]:
         """Yield the entries that were shipped since the last listing."""
+        self._refresh()
+        yield from self._blocks()
+
+    def _refresh(self) -> None:
         earlier = self._backup.branch
         self._backup.refresh()
         if self._backup.branch != earlier:
             text = f"{self._target.name}: has got a new branch while it was read; try again"
             raise ExpiredError(text)
-        yield from self._blocks()
 
     def _wait_for_writer(self) -> bool:
         """Wait for the closing object; return False if the writer is not one that hands over."""
@@ -214,6 +226,36 @@ class Takeover:
                 break
             time.sleep(min(patience_s / _LOOKS, 1.0))
         return True
+
+    def _fetch_last_snapshot(self, directory: Path, start: LogId) -> None:
+        """Add the snapshot that spares a custom machine the entries after a start, or warn."""
+        self._wait_for_snapshot()
+        self._refresh()
+        cause = "its writer has left no snapshot of them in time"
+        for newer in reversed(self._backup.starts()):
+            if start.index < newer.index <= self._last.index:
+                try:
+                    self._backup.fetch(newer, directory, lambda _: self._progress())
+                    start = newer
+                except SnapshotError as exc:
+                    cause = f"their snapshot is damaged: {exc}"
+        if start.index < self._last.index:
+            logger.warning(
+                "%s: the entries %d to %d are replayed, because %s. If this code has other rules, "
+                "the state can differ from what was acknowledged",
+                *(self._target.name, start.index + 1, self._last.index, cause),
+            )
+
+    def _wait_for_snapshot(self) -> None:
+        number, settings = self._last_writer()
+        interval_s = settings.get("interval_s", 0)
+        deadline_s = time.monotonic() + (0 if number in self._silent else saving_s(interval_s))
+        while self._target.list(layout.saving_name(number, self._last.index)):
+            self._progress()
+            if time.monotonic() >= deadline_s:
+                self._silent.add(number)
+                break
+            time.sleep(min(handover_s(interval_s) / _LOOKS, 1.0))
 
     def _open_branch(self, number: int, owner: str, parent: int = 0) -> None:
         self._progress()

@@ -128,6 +128,8 @@ class BranchWriter:
             self.mark()
         self.is_closed = False
         """Whether it has created a closing object."""
+        self.is_saving = False
+        """Whether it has told a successor to wait for a snapshot."""
         # This precedes `confirm`, and a successor creates its fence before it looks for these.
         # So either the successor waits, or this writer sees the fence before its node serves.
         if source.interval_s and (closings := layout.list_closings(target, branch.number)):
@@ -222,10 +224,38 @@ class BranchWriter:
             layout.write_mark(self._target, self.branch.number, self.end, mark)
             self._ends.append(self.end)
 
-    def close(self) -> None:
-        """Tell a successor that the branch has every command that this node acknowledges."""
+    def close(self, *, offers_snapshot: bool = False) -> None:
+        """Tell a successor that the branch has every command that this node acknowledges.
+
+        Args:
+            offers_snapshot: makes it wait until `end_saving`, unless a snapshot has them all.
+        """
+        if offers_snapshot and self.lacks_last_snapshot():
+            layout.write_object(self._target, layout.saving_name(self.branch.number, self.end), b"")
+            self.is_saving = True
         layout.write_object(self._target, layout.closing_name(self.branch.number, self.end), b"")
         self.is_closed = True
+
+    def lacks_last_snapshot(self) -> bool:
+        """Tell whether a restore would replay entries."""
+        branch = self.branch
+        if self.snapshot < self.end == branch.fork:  # an idle writer may have inherited one
+            return not self._target.list(layout.manifest_name(branch.parent, self.end))
+        return self.snapshot < self.end
+
+    def end_saving(self) -> None:
+        """Let a successor go on, with the snapshot or without it."""
+        self._target.delete(layout.saving_name(self.branch.number, self.end))
+        self.is_saving = False
+
+    def is_succeeded(self) -> bool:
+        """Tell whether another directory has opened its branch, and not only a fence."""
+        number = self.branch.number + 1
+        with suppress(ObjectMissingError):
+            while layout.read_branch(self._target, number).is_fence:
+                number += 1
+            return True
+        return False
 
     def drop_old_marks(self) -> None:
         """Make a second writer of the branch look for its place again."""

@@ -29,6 +29,10 @@ class Shipped:
         self.data_dir, self.log, self.settings, self.gate = directory.path, log, settings, gate
         self.take_snapshot, self.kept_count = snapshotter.take, snapshotter.kept_count
 
+    async def take_last_snapshot(self) -> PublishedSnapshot:
+        await self._applier.wait_applied(self.log.last_log_id.index)
+        return await self._snapshotter.take_last()
+
     @property
     def is_new(self) -> bool:
         return self._directory.is_new

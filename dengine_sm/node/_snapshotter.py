@@ -276,11 +276,11 @@ class Snapshotter:
             newest = await self.newest_for_all()
         return self._manager.applied.index <= (newest.last_included.index if newest else 0)
 
-    async def take_last(self) -> None:
+    async def take_last(self) -> PublishedSnapshot:
         """Take a snapshot of the state that a stopping node leaves; the other nodes go on."""
         self._is_last = True
         await self._announce_extra()
-        await self.take(is_alone=True)
+        return await self.take(is_alone=True)
 
     async def _announce_extra(self) -> None:
         """Any node may upload the snapshot and purge the log, so all have to know its reason."""

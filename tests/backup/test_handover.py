@@ -7,7 +7,7 @@ import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from subprocess import PIPE
 
@@ -26,10 +26,11 @@ from backup.test_auto_restore import (
     plain_node_on,
 )
 from support import counter
-from support.cli import cli
+from support.cli import cli, cli_async
 from support.polling import until, until_async
+from support.wallets import Wallet, total, wallet
 
-from dengine_sm import Machine, after_commit, command, connect, task
+from dengine_sm import Machine, Survives, after_commit, command, connect, task
 from dengine_sm._backup import layout, takeover
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm.config import BackupSection, ServerSection
@@ -296,6 +297,113 @@ async def test_expiry_deletes_the_closing_objects_of_earlier_branches():
             await core_of(node).shipper.flush()
 
         assert not closings()
+
+
+# The last snapshot of a custom machine
+
+
+def edited(survives=Survives.NOTHING):
+    return wallet(1, survives, accepts=lambda _, entry: int(entry.data) < 1000)
+
+
+def saving_after(before):
+    async def save(self, directory, last_included):
+        if self.len():  # not in the loader's trial
+            await before()
+        return await Wallet.generate_snapshot_data(self, directory, last_included)
+
+    return wallet(1, generate_snapshot_data=save)
+
+
+def snapshots():
+    return DirectoryTarget(Path("backup")).list("snapshots/")
+
+
+@pytest.mark.parametrize("stops_first", [False, True])
+@pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
+async def test_edited_code_continues_from_the_state_of_the_old_one(survives, stops_first, caplog):
+    async with node_on("old", wallet(1, survives)) as old:
+        await old.propose(b"5000")
+        if stops_first:
+            await old.stop()
+
+        for name in "new", "after an idle one":
+            async with node_on(name, edited(survives)) as new:
+                assert await total(new) == 5000
+
+    assert (len(snapshots()), "are replayed" in caplog.text) == (1, False)
+    await cli_async("verify", "--target", "backup")
+
+
+async def test_a_stop_waits_for_the_slow_upload_of_its_snapshot(clocks, monkeypatch):
+    def create_slowly(target, name, data):
+        clocks[-1].advance(2 * name.startswith("parts/"))
+        create(target, name, data)
+
+    create, clocks.pause_s = DirectoryTarget.create, None
+    monkeypatch.setattr(DirectoryTarget, "create", create_slowly)
+    async with node_on("old", wallet(1)) as old:
+        await old.propose(b"5000")
+
+    assert (len(snapshots()), len(closings())) == (1, 1)
+
+
+async def test_after_a_kill_an_idle_run_of_the_old_code_leaves_the_snapshot(monkeypatch):
+    monkeypatch.setattr(takeover, "handover_s", lambda _: 0)
+    await (old := node_on("old", wallet(1))).start()
+    await old.propose(b"5000")
+    await core_of(old).shipper.flush()
+    await kill(old)
+
+    for name, machine in ("idle", wallet(1)), ("new", wallet(2)):
+        async with node_on(name, machine) as node:
+            assert await total(node) == 5000
+
+
+@pytest.mark.parametrize("fault", ["fails", "is late"])
+async def test_without_the_snapshot_the_new_instance_replays_and_warns(fault, monkeypatch, caplog):
+    async def disturb():
+        assert fault == "is late"
+        await has_started.wait()
+
+    has_started = asyncio.Event()
+    if fault == "is late":
+        monkeypatch.setattr(takeover, "saving_s", lambda _: 0.05)
+    async with node_on("old", saving_after(disturb)) as old:
+        await old.propose(b"7")
+
+        async with node_on("new", wallet(1)) as new:
+            has_started.set()
+            await until_async(lambda: "gets no last snapshot" in caplog.text)
+
+            assert (await total(new), snapshots()) == (7, [])
+            assert "the entries 1 to 1 are replayed" in caplog.text
+
+
+async def test_the_old_code_starts_again_if_the_new_one_cannot_load_the_last_snapshot():
+    def load(self, path):
+        state = Wallet.load(self, path)
+        assert not state[2], "a bug of the new release"
+        return state
+
+    async with node_on("old", wallet(1)) as old:
+        await old.propose(b"5000")
+        with pytest.raises(AssertionError, match="a bug of the new release"):
+            await node_on("new", wallet(2, load=load)).start()
+
+    async with node_on("again", wallet(1)) as again:
+        assert await total(again) == 5000
+
+
+async def test_the_snapshots_of_handovers_expire(monkeypatch):
+    monkeypatch.setattr("dengine_sm.node._snapshotter._KEPT_AT_STOP", 3)
+    async with AsyncExitStack() as stack:
+        for name in "abcde":
+            count = await count_up(node := await stack.enter_async_context(node_on(name)))
+        await core_of(node).shipper.flush()
+
+        assert (count, len(snapshots())) == (5, 3)
+    await cli_async("verify", "--target", "backup")
 
 
 def test_the_error_of_an_empty_directory_that_requires_data_restores_it():
