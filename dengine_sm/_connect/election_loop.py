@@ -192,6 +192,7 @@ class ElectionLoop:
             raise ConfigError(text)
         hosting.membership.enter()
         self._runner.note_data()
+        self._runner.has_hosts_code = not hosting.own.code.is_edit_of(host)
         self._defers_until_ms = 0
         self._processes.keeps_node_until_ms = -math.inf
         hosting.unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf

@@ -79,6 +79,8 @@ class NodeRunner:
         """The socket files of the running node, as it has made them."""
         self._checked: dict[tuple[str, str], MachineSource] = {}
         """A standby builds a node for each try of the lock, and must not repeat the trial run."""
+        self.has_hosts_code = False
+        """Whether the directory's last host was this process, or one with the same code."""
 
     def note_data(self) -> None:
         """Remember which data a node has served, in this process or in another."""
@@ -110,6 +112,7 @@ class NodeRunner:
         sockets = self._part.sockets(directory)
         role = Role(
             is_visitor=directory.is_visitor,
+            is_service=bool(directory.host),
             processes=self._processes,
             history=hosting.retention,
             keep_history=directory.store_history,
@@ -175,6 +178,7 @@ class NodeRunner:
         directory.socket.parent.chmod(0o700)
         membership.enter()
         membership.count()  # removes the files of dead processes
+        self._pass_on_replay(node)
         log = core_of(node).log_abilities.stored_retention
         if log is not None and is_cache(node.config):
             await stack.enter_async_context(SharedRetention(directory, log))
@@ -193,6 +197,20 @@ class NodeRunner:
             stack.callback(listener.close)
             listener.listen_unix(str(socket))
         self._sockets = {path: _identity(path) for path in paths}
+
+    def _pass_on_replay(self, node: Node) -> None:
+        """Count only the replay of the first of the workers that host in turn with the same code.
+
+        Otherwise the last one would take itself for a canary, and the host would leave no snapshot.
+        """
+        core, path = core_of(node), self._directory.socket.with_name("replayed")
+        if core.shared is not None and (last := core.last_snapshot) is not None:
+            with suppress(OSError, ValueError):  # a host of 0.6.0 writes none
+                if self.has_hosts_code:
+                    last.replayed_to = min(last.replayed_to, int(path.read_text()))
+            with suppress(OSError):
+                path.write_text(str(last.replayed_to))
+        self.has_hosts_code = True
 
     async def _stop(self, node: Node, servers: list[NodeServer]) -> None:
         # Both stop together: the port must be free before the lock is, and the servers' watches

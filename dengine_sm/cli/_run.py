@@ -171,7 +171,7 @@ async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None
     builder = NodeBuilder(config)
     if machine is not None:
         builder.state_machine(import_machine(machine))
-    node: Node = build_as(Role(check_server=lambda: _check_server(node)), builder)
+    node: Node = build_as(Role(is_service=True, check_server=lambda: _check_server(node)), builder)
     try:
         await node.start()
     except Exception as exc:

@@ -51,6 +51,11 @@ class Membership:
         self._duty, self._duty_at = duty, 0
         self._duty_at = await self._follower.tell(pack_duty(self._client.metadata.node, duty))
 
+    def repeat_duty(self) -> None:
+        """After a mark, repeat the duty at once: a script may begin there, and soon stop again."""
+        if self._duty is not None:
+            self._announce_now.set()
+
     async def _beat(self) -> None:
         """Announce this node, sync its place, and give up batches that do not come back."""
         client, store = self._client, self._appender.store
@@ -92,8 +97,9 @@ class Membership:
         return [
             index
             for index, mark in self._follower.decoder.marks.items()
-            if mark.is_skipped and len(mark.told) == 1
-            if node not in (*mark.told, *mark.skipped_by)
+            if node not in mark.skipped_by
+            if (mark.is_skipped and len(mark.told) == 1 and node not in mark.told)
+            or (mark.is_declined and mark.awaited_by)
         ]
 
     async def _ask_all(self) -> None:

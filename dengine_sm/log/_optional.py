@@ -126,6 +126,12 @@ class SupportsVersions(Protocol):
     async def version_entries(self) -> dict[int, Change]:
         """Read to the end; return the version entries, by the index of the entry before each."""
 
+    async def ask_for_snapshot(self, after: int) -> None:
+        """Have the other hosts publish a snapshot after an index; return also if none can."""
+
+    def decline_mark(self, index: int) -> None:
+        """Tell a node that waits in `ask_for_snapshot` that a mark brings none from this host."""
+
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
         """Return when a published snapshot reaches a version entry, or this node has to take it."""
 

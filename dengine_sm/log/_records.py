@@ -275,12 +275,14 @@ class Mark:
     """Whether only the nodes that have asked for a snapshot take one."""
     is_skipped: bool = False
     """Whether this node takes no snapshot here."""
+    is_declined: bool = False
+    """Whether it is a host that has taken none here, and writes no other one either."""
     skipped_by: set[str] = attrs.field(factory=set)
     """The nodes that have said so; the uploader does not wait for their checksums."""
     precedes_version: bool = False
     """Whether a version entry follows, so that new nodes wait for the snapshot of old ones."""
     awaited_by: set[str] = attrs.field(factory=set)
-    """The new nodes that have reached that entry."""
+    """The new nodes that have reached that entry, or have asked for this mark before it."""
     offered_by: list[str] = attrs.field(factory=list)
     """Those that would continue from their own state, in the log's order."""
 
@@ -422,6 +424,7 @@ class RecordDecoder:
         mark = self.marks.setdefault(self.position.index, Mark(self.position))
         mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
         mark.is_optional, mark.is_skipped, mark.skipped_by = False, False, set()
+        mark.is_declined = False
         while len(self.marks) > _MARKS_KEPT:
             del self.marks[min(self.marks)]
         if self.position.index >= self._first_index - 1:

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -11,11 +12,24 @@ from dengine_sm.errors import DataLossError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._header_keeper import HeaderKeeper
-from dengine_sm.log._records import Mark, pack_handover, pack_retention, pack_state
+from dengine_sm.log._records import (
+    Activity,
+    Mark,
+    pack_extra,
+    pack_handover,
+    pack_mark,
+    pack_retention,
+    pack_state,
+)
 from dengine_sm.log._replica_comparison import checksum_to_tell, comparable
 from dengine_sm.log._retry import PAUSE_S
 from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
+
+_DUTIES_S = 3.0
+"""By so long after a mark, each host has repeated its duty. One of 0.5.0 tells none."""
+_SILENCE_S = 10.0
+"""A `save` that holds the GIL stops its host's heartbeat, so a silent host is still waited for."""
 
 
 class SnapshotExchange:
@@ -97,6 +111,52 @@ class SnapshotExchange:
                 await asyncio.sleep(PAUSE_S)
             else:
                 await self._follower.tell(pack_handover(own, index, is_offer=is_offer))
+
+    async def ask_hosts(self, after: int) -> None:
+        """Have the other hosts publish a snapshot after an index; return also if none can."""
+        decoder, store = self._follower.decoder, self._appender.store
+        for is_retry in False, True:  # they decline a mark that comes during another snapshot
+            mark, read = decoder.marks[max(decoder.marks)], decoder.position.sequence
+            # Nodes that start together share a mark: a second one would unseat its uploader.
+            is_asked = (
+                mark.position.index > after and decoder.is_mark_extra and not mark.is_optional
+            )
+            if is_retry or not is_asked:
+                await store("state", pack_extra(self._client.metadata.node))
+                await store("mark", pack_mark(read))
+                await self._follower.read_barrier()
+            if not await self._wait_for_hosts(after):
+                return
+
+    async def _wait_for_hosts(self, after: int) -> bool:
+        """Wait for a snapshot after an index, while the newest mark may bring one.
+
+        Returns:
+            Whether hosts have declined it, or its uploader is gone, so that another mark may help.
+        """
+        client, own, decoder = self._client, self._client.metadata.node, self._follower.decoder
+        mark, began_s = decoder.marks[max(decoder.marks)], time.monotonic()
+        # Otherwise the uploader would wait for this node's checksum.
+        await self._follower.tell(pack_handover(own, mark.position.index, is_offer=False))
+        seen_s: dict[str, float] = {}
+        while True:
+            # The members come first: a host publishes before it leaves or declines.
+            members, now_s = await client.members(), time.monotonic()
+            seen_s |= {one.name: now_s for one in members if one.name != own}
+            serving = {
+                name for name, duty in decoder.duties.items() if duty.activity != Activity.STOPS
+            }
+            hosts = {one for one in seen_s if now_s <= seen_s[one] + _SILENCE_S * (one in serving)}
+            hosts = hosts & {mark.uploader} if mark.uploader else hosts
+            hosts -= mark.skipped_by
+            if now_s > began_s + _DUTIES_S:  # clients and other new nodes take none
+                hosts = (hosts & {*decoder.duties, *mark.told}) - self._awaiting_handover()
+            published = await client.manifest.published()
+            if published and published[0].metadata.last_included.index > after:
+                return False
+            if not hosts:
+                return bool(mark.skipped_by or mark.uploader)
+            await asyncio.sleep(PAUSE_S)
 
     def _awaiting_handover(self) -> set[str]:
         """Return the nodes that take no snapshot until one is published."""

@@ -385,6 +385,15 @@ class SharedLog:
         await self.read_barrier()
         return self._follower.decoder.changes
 
+    async def ask_for_snapshot(self, after: int) -> None:
+        """Have the other hosts publish a snapshot after an index; return also if none can."""
+        await self._snapshots.ask_hosts(after)
+
+    def decline_mark(self, index: int) -> None:
+        """Tell a node that waits in `ask_for_snapshot` that a mark brings none from this host."""
+        if (mark := self._follower.decoder.marks.get(index)) is not None:
+            mark.is_declined = True
+
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
         """Return when a published snapshot reaches a version entry, or this node has to take it."""
         await self._snapshots.wait_for_handover(index, has_replayed=has_replayed)
@@ -409,6 +418,7 @@ class SharedLog:
         mark = self._follower.decoder.marks.get(index)
         if mark is not None and self.node_name not in mark.told:
             mark.is_skipped = True
+        self._membership.repeat_duty()
 
     def compare_snapshots(self, format: str) -> None:
         """Note that equal states give identical snapshots in a custom format."""

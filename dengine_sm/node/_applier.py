@@ -139,6 +139,8 @@ class Applier:
         """Where the latest long chunk ends; it may have changed very many keys."""
         self.work_s = 0.0
         """How long a custom machine has applied entries in this run."""
+        self.received_to = 0
+        """Where a custom machine's last commands end that this run has not proposed."""
         self.is_stopping = False
         self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
         """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
@@ -180,6 +182,7 @@ class Applier:
         manager = self._manager
         await manager.catch_up_sessions()  # first: the node serves once `applied` is reached
         self.applied = manager.applied
+        self.received_to = self.applied.index  # a stored state may be that of an earlier replay
         is_live = await self._note_progress()
         async with (
             aclosing(self._log.follow(self.applied.index + 1)) as committed,
@@ -197,6 +200,8 @@ class Applier:
                     continue
                 if manager.versions is not None:
                     results = await self._apply_by_version(item.entries, manager.versions, ahead)
+                    if item.batch is None and any(item.entries.payloads):
+                        self.received_to = item.entries.last_id.index
                 elif renewals := manager.renewals_during(item.entries):
                     self.long_index = item.entries.last_id.index
                     results = await ahead.during(manager.apply(item.entries), item, renewals)

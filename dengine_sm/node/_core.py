@@ -72,6 +72,7 @@ from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawa
 from dengine_sm.node._defragment import Defragmenter
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import failed_command
+from dengine_sm.node._last_snapshot import LastSnapshot
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._openings import formats_in, refusal_by
@@ -170,6 +171,7 @@ class NodeCore:
         self.applier.on_applied = self.role.on_applied and partial(self.role.on_applied, self.log)
         self.reads = Reads(self.manager, self.applier, self.log_abilities, self.running, self.clock)
         self._upgrade: Upgrade | None = None
+        self.last_snapshot: LastSnapshot | None = None
         self.snapshotter = Snapshotter(
             self.source,
             self.manager,
@@ -353,7 +355,23 @@ class NodeCore:
         if self.role.is_visitor or (self.role.is_copy and self.shared is not None):
             self._upgrade.refrain()
             return False
-        return await self._upgrade.run(self.directory.reached.index)
+        has_upgraded = await self._upgrade.run(self.directory.reached.index)
+        await self._plan_last_snapshot()
+        return has_upgraded
+
+    async def _plan_last_snapshot(self) -> None:
+        versions = self.manager.versions
+        # With a shared log or `auto_restore`, the next code may start without this directory.
+        is_state_kept = self.manager.keeps_state and self.shared is None and self._fence is None
+        if (
+            versions is not None
+            and versions.is_serving
+            and not (is_state_kept or self.role.is_copy)
+        ):
+            self.last_snapshot = LastSnapshot(
+                self.role, self.log, self.log_abilities.versions, self.applier, self.snapshotter
+            )
+            await self.last_snapshot.note_start()
 
     def _start_background_work(self) -> None:
         if self.running().settings_command and self.running().repeats_settings:
@@ -552,21 +570,21 @@ class NodeCore:
         await self._close()
 
     async def _leave_snapshot(self) -> None:
-        if self._upgrade is None or self.role.is_copy:
+        if self.last_snapshot is None:
             return
         try:
             async with (
                 self.outages.guard() if self.shared else nullcontext(),
                 asyncio.timeout(_LAST_SNAPSHOT_S if self.shared else None),
             ):
-                await self._upgrade.leave_snapshot(self.role.waiting_workers)
+                await self.last_snapshot.leave()
         except Exception as exc:  # also a bug of the machine, which must not prevent the stop
             logger.warning("the node stops without a snapshot, so a start replays the log: %r", exc)
 
     @property
     def owes_snapshot(self) -> bool:
         """Whether the stop has left its snapshot to a process that waits for the directory."""
-        return self._upgrade is not None and self._upgrade.is_left_to_worker
+        return self.last_snapshot is not None and self.last_snapshot.is_left_to_worker
 
     async def finish_tasks(self) -> None:
         """Start no more tasks, and wait briefly for those that run; commands are still accepted."""

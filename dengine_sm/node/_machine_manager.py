@@ -184,7 +184,7 @@ class MachineManager:
             self.answers = AnswerNotes(directory.path, self.versions.own, may_omit_values=limits)
             if directory.is_new or directory.is_restored:  # `rm -r DATA/*` spares the notes
                 self.answers.keep_only(1, 0)
-        until = self._log.last_log_id.index
+        until, level = self._log.last_log_id.index, logging.WARNING
         if reason is None and path is not None:
             self._use(machine := source.for_node(path))
             self.sessions = SessionTable(saved := directory.sessions)
@@ -210,17 +210,19 @@ class MachineManager:
                         replayed = directory.reached.index + 1, applied.index
                         self.versions.replayed[as_declared(stored_format)] = replayed
                 needed = min(applied.index, self.sessions.index) if saved else applied.index
-                if needed + 1 >= self._log.first_index:
+                is_overtaken = await self._is_overtaken(applied)
+                if needed + 1 >= self._log.first_index and not is_overtaken:
                     # Such as that of a refused start.
                     await in_thread(directory.discard_others, source.discard)
                     if head_start is not None:
                         await head_start.continue_check(machine, self._log)
                     return
                 reason = f"it ends at {applied}, and the log starts after that"
-                if needed < applied.index:
+                if needed + 1 >= self._log.first_index:
+                    reason, level = "another host has published a later one", logging.INFO
+                elif needed < applied.index:
                     reason = f"its sessions end at index {needed}, and the log starts after that"
                 until = max(until, applied.index)  # reads must not go back at the switch
-        level = logging.WARNING
         if directory.is_restored:
             reason, level = "the directory was restored", logging.INFO
         elif source.survives is Survives.NOTHING or directory.is_new:  # no fault has caused it
@@ -229,6 +231,16 @@ class MachineManager:
             await self.rebuild(reason or "it is not there", until, level)
         if head_start is not None:
             await head_start.continue_check(self.target(), self._log)
+
+    async def _is_overtaken(self, applied: LogId) -> bool:
+        """Tell whether a snapshot can spare a custom machine a replay, which edits may change."""
+        log, source = self._abilities.versions, self._source
+        if self.versions is None or log is None or source.is_one_instance or source.shares_state:
+            return False
+        newest = await log.newest_published()
+        if newest is None or not self.versions.reads(newest.format):
+            return False
+        return newest.last_included.index > applied.index
 
     async def _begin_with(self, head_start: HeadStart, until: int) -> bool:
         """Begin a state in memory with the rows that this process has, in place of a snapshot."""
@@ -367,6 +379,11 @@ class MachineManager:
         own = format_of(machine)
         format = own if self.versions is None else as_custom(self.versions.entry_format)
         await in_thread(self._directory.use_state, path, self._source.name, format, sessions, own)
+
+    async def record_version(self) -> None:
+        """Correct the version that an empty state was given before the log had named its own."""
+        async with self.applying:
+            await self._record_version(self.target())
 
     async def _record_version(self, machine: StateMachine) -> None:
         """Record the version of the next entry; after a crash, none before it is applied again."""

@@ -42,6 +42,8 @@ class Role:
     It offers and deploys no schema or settings, runs no timer, task or maintenance, and deletes
     history only for a purge.
     """
+    is_service: bool = False
+    """Whether its program is declared as the service, as by `serve()`, and so is no script."""
     processes: object = None
     """The processes that share the node through `connect`, for the machine's evaluator."""
     history: Callable[[], HistorySection] | None = None

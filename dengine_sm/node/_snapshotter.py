@@ -36,6 +36,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import remove_directory, storage_errors
 from dengine_sm.log._abilities import LogAbilities
+from dengine_sm.log._optional import SupportsVersions
 from dengine_sm.log._retention import LEAST, covering, kept_count
 from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._applier import Applier
@@ -270,11 +271,11 @@ class Snapshotter:
         await self._announce_extra()
         await self.cover(index)
 
-    async def is_current(self) -> bool:
-        """Tell whether any node could install the present state from a snapshot."""
+    async def index_for_all(self) -> int:
+        """Return where `newest_for_all` ends, after a snapshot that is under way; 0 without one."""
         async with self._writing:
             newest = await self.newest_for_all()
-        return self._manager.applied.index <= (newest.last_included.index if newest else 0)
+        return newest.last_included.index if newest else 0
 
     async def take_last(self) -> PublishedSnapshot:
         """Take a snapshot of the state that a stopping node leaves; the other nodes go on."""
@@ -423,14 +424,32 @@ class Snapshotter:
         is_optional = is_optional or (self.is_visitor and self._manager.versions is not None)
         if (is_optional and not waiting) or self._writing.locked() or self._obstacle():
             await self.skip_mark()
+            self._decline(index)
             settle(waiting, None)
             return
         pinned = asyncio.Event()
-        task = self._spawn(self._take(pinned))
+        task = self._spawn(self._take_at_mark(index, pinned))
         task.add_done_callback(lambda _: self._skip(index))  # unless it has told its checksum
         task.add_done_callback(lambda done: _hand_on(done, waiting))
         task.add_done_callback(lambda _: pinned.set())
         await pinned.wait()
+
+    async def _take_at_mark(self, index: int, pinned: asyncio.Event) -> PublishedSnapshot:
+        try:
+            return await self._take(pinned)
+        except Exception:
+            self._decline(index)
+            raise
+
+    def _decline(self, index: int) -> None:
+        """Keep the next version from waiting for a mark's snapshot; it may then ask again."""
+
+        async def when_idle(log: SupportsVersions) -> None:
+            async with self._writing:
+                log.decline_mark(index)
+
+        if self.turns.log is not None and (log := self._abilities.versions) is not None:
+            self._spawn(when_idle(log))
 
     async def skip_mark(self) -> None:
         """Keep the node that uploads the snapshot from waiting for this one's checksum."""

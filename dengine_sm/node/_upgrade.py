@@ -4,13 +4,15 @@ A starting node appends the version entry, and takes a snapshot there. In a clus
 have acknowledged commands until that entry. So they publish their state before they stop, and the
 new node installs it in place of a replay of those commands. If they leave none, one new node
 replays the commands, and the others install its snapshot.
+
+The entry cannot be taken back. So the new node first loads a snapshot that it asks the old ones
+for; if that fails, they serve on.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from contextlib import suppress
 
 import attrs
@@ -29,8 +31,8 @@ from dengine_sm.node._versions import Versions
 
 _HANDOVER_S = 300.0
 """How long a node waits for the snapshot of other nodes that are live."""
-_ANSWER_S = 3.0
-"""How long a stopping node waits for a sign of the hosts that remain, before it saves itself."""
+_REHEARSAL_S = 60.0
+"""How long it waits for the one that it loads before its version entry."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -48,12 +50,14 @@ class Upgrade:
     _snapshotter: Snapshotter
     is_pending: bool = True
     """Whether the node may still append a version entry."""
-    is_left_to_worker: bool = False
-    """Whether the stop has left its snapshot to a process that waits for the directory."""
     _superseded_at: set[int] = attrs.Factory(set)
     """Where a snapshot was tried in place of the replay; one that fails is not tried again."""
+    _tried: SnapshotMetadata | None = None
+    """The same for a snapshot before the version entry."""
     _asked_for: set[str] = attrs.Factory(set)
     """The versions whose state this node has tried to get before a replay."""
+    _rehearsed: set[str] = attrs.Factory(set)
+    """Those whose nodes it has asked for a snapshot while they still served."""
     _entry_index: int = 0
     """Of the version entry that this node has found by reading ahead."""
 
@@ -65,7 +69,6 @@ class Upgrade:
         """
         versions = self._versions
         await self._applier.wait_applied(self._entry_index)
-        self._applier.before_replay = None
         if versions.is_foreign:
             logger.warning("the log was begun by another state machine than %r", versions.own)
             self.refrain()
@@ -84,6 +87,7 @@ class Upgrade:
             except ProposalOutcomeUnknown:  # also if the old nodes' snapshot is being installed
                 await self._proposer.propose(b"")
             await self._applier.wait_applied(0)
+        self._applier.before_replay = None  # only now: old nodes commit until the entry
         versions.is_serving, self.is_pending = True, False
         if before == versions.own and not self._lacks_snapshot(newest):
             if 0 < versions.passed_over == self._applier.applied.index:
@@ -97,7 +101,7 @@ class Upgrade:
     def refrain(self) -> None:
         """Leave the log at the version that it has."""
         self._versions.report_replay()
-        self.is_pending = False
+        self.is_pending, self._applier.before_replay = False, None
 
     def _lacks_snapshot(self, newest: SnapshotMetadata | None) -> bool:
         """Tell whether an earlier start may have ended between the entry and its snapshot."""
@@ -105,26 +109,6 @@ class Upgrade:
         if newest is not None:
             return as_declared(newest.format) != own and not is_older(own, newest.format)
         return bool(self._applier.applied.index) and is_older(f"{own.rpartition('/')[0]}/1", own)
-
-    async def leave_snapshot(self, waiting_workers: Callable[[], list[bool]]) -> None:
-        """At a clean stop, take the snapshot that saves the next version a replay.
-
-        That is left to the hosts and workers that remain, if all of them have this version.
-        """
-        # In a cluster, the next version may start on a node that lacks this one's state.
-        if not self._versions.is_serving or (self._manager.keeps_state and not self._shared):
-            return
-        hosts = await self._snapshotter.turns.leave()
-        if self._shared is not None:  # the hosts that have left count on this snapshot
-            await self._applier.wait_applied(self._shared.last_log_id.index)
-        if await self._snapshotter.is_current():
-            return
-        workers, log = waiting_workers(), self._log
-        if all([*hosts.values(), *workers]):
-            self.is_left_to_worker = bool(workers)
-            if workers or (log is not None and await log.is_any_alive({*hosts}, _ANSWER_S)):
-                return
-        await self._snapshotter.take_last()
 
     async def before_replay(self) -> None:
         """Have live nodes hand their state over, so that this code applies none of their commands.
@@ -135,10 +119,15 @@ class Upgrade:
         versions, log = self._versions, self._log
         if log is None or self._shared is None or versions.current in self._asked_for:
             return
-        self._asked_for.add(versions.current)
+        await self._manager.record_version()  # so that the old code still starts on this directory
         # Without them, the replay comes first: if it fails, the old version still starts.
         if not await log.is_any_alive(await log.other_nodes(), _HANDOVER_S):
+            await self._load_newer(log)  # they may have stopped during this start
+            self._asked_for.add(versions.current)
             return
+        if not await self._before_next_entry(log) and versions.can_take_over:
+            await self._rehearse(log)
+        self._asked_for.add(versions.current)
         index = await self._before_next_entry(log)
         if not index and versions.can_take_over:  # a later record may have named the version
             logger.info("the log changes from %r to %r", versions.current, versions.own)
@@ -153,6 +142,29 @@ class Upgrade:
         if index:
             self._entry_index = index + 1
             await self._take_over(log, index, has_replayed=True)
+
+    async def _rehearse(self, log: SupportsVersions) -> None:
+        """Continue from a fresh snapshot of the old nodes, once, while they still serve."""
+        versions = self._versions
+        if versions.current in self._rehearsed:
+            return
+        self._rehearsed.add(versions.current)
+        logger.info("asking the nodes of %r for a snapshot, to try its load", versions.current)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REHEARSAL_S):
+                await log.ask_for_snapshot(after=self._manager.applied.index)
+        await self._load_newer(log)
+        text = "no host of %r has published a snapshot, so %r takes over without trying its load"
+        logger.warning(text, versions.current, versions.own)
+
+    async def _load_newer(self, log: SupportsVersions) -> None:
+        """Raise `SupersededError` if a readable snapshot is published after this node's state."""
+        newest = await log.newest_published()
+        if newest is None or newest == self._tried or not self._versions.reads(newest.format):
+            return
+        if newest.last_included.index > self._manager.applied.index:
+            self._tried = newest
+            raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
 
     async def _before_next_entry(self, log: SupportsVersions) -> int:
         """Return the last index of the present version; 0 if no version entry ends it."""

@@ -3,7 +3,7 @@
 import multiprocessing
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 from connect.hosts import election, hosting
@@ -11,7 +11,7 @@ from connect.test_urls import url as url
 from support.polling import until
 from support.sums import Sum
 
-from dengine_sm import connect
+from dengine_sm import DEngineError, connect
 from dengine_sm._loader import load
 from dengine_sm.files import DirectoryLock
 from dengine_sm.node._internal import core_of
@@ -178,6 +178,44 @@ def test_a_worker_of_a_pool_is_no_reason_either(data, opened, machine, calls, mo
     host.close()
 
     assert calls[0] == "save"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_canary", [False, True])
+def test_the_last_worker_of_a_host_saves_unless_the_first_has_replayed(
+    url, opened, machine, calls, is_canary, tmp_path, monkeypatch
+):
+    other = opened(machine, url, host=True)
+    if is_canary:
+        other.execute(b"add 1")
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "second host"))
+    for worker in [opened(machine, url, host=True) for _ in range(2)]:
+        worker.execute(b"add 1")
+        worker.close()
+
+    assert ("save" in calls) is not is_canary
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["data", "url"])
+def test_old_workers_serve_on_if_a_new_one_cannot_load(request, place, opened, machine, upgraded):
+    class Broken(upgraded):
+        def load(self, path):
+            assert self.loaded_format == "sum/2", "a bug of the new release"
+
+    where = request.getfixturevalue(place)
+    workers = [opened(machine, where, host=True) for _ in range(2)]
+    workers[1].execute(b"add 1")
+
+    with closing(connect(Broken, where)) as new:
+        with pytest.raises(DEngineError, match="a bug of the new release"):
+            new.serve()
+        assert [one.execute(b"add 1") for one in workers] == [b"2", b"3"]
+
+    for worker in workers:
+        worker.close()
+    assert opened(machine, where).execute(b"add 1") == b"4"
+    assert opened(upgraded, where).execute(b"add 1") == b"5"
 
 
 def test_a_standby_runs_the_loaders_trial_once(data, machine, monkeypatch):

@@ -19,7 +19,10 @@ both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 
 
 @pytest.fixture
-async def start(tmp_path):
+async def start(tmp_path, monkeypatch):
+    monkeypatch.setattr("dengine_sm.log._membership._BEAT_S", 0.1)
+    monkeypatch.setattr("dengine_sm.log._snapshot_exchange._SILENCE_S", 0)
+
     async def start(name, machine, *, is_visitor=False):
         log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
         node = node_of(machine, tmp_path / name, log, Role(is_visitor=is_visitor))
@@ -57,7 +60,8 @@ async def test_a_rolling_upgrade_keeps_what_old_nodes_acknowledge(start, survive
     assert "replayed" not in caplog.text
 
 
-async def test_the_new_node_waits_for_an_old_one_that_is_writing_a_snapshot(start):
+async def test_the_new_node_waits_for_an_old_one_that_is_writing_a_snapshot(start, monkeypatch):
+    monkeypatch.setattr("dengine_sm.node._upgrade._REHEARSAL_S", 0)
     old = await start("old", wallet(1))
     await old.propose(b"5000")
 
@@ -69,6 +73,7 @@ async def test_the_new_node_waits_for_an_old_one_that_is_writing_a_snapshot(star
 
 
 async def test_one_old_node_is_enough_for_the_handover(start, monkeypatch):
+    monkeypatch.setattr("dengine_sm.node._upgrade._REHEARSAL_S", 0)
     doomed, healthy = [await start(name, wallet(1)) for name in "ab"]
     await healthy.propose(b"5000")
     monkeypatch.setattr(core_of(doomed).log._manifest, "upload", lambda *_: asyncio.Future())

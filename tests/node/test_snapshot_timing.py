@@ -54,10 +54,10 @@ def _short_polls(monkeypatch):
 
 @pytest.fixture
 async def start(tmp_path):
-    async def start(name, machine, *, is_shared=True, is_visitor=False, **sections):
+    async def start(name, machine, *, is_shared=True, is_visitor=False, serves=False, **sections):
         store = Prompt(tmp_path / "log.db")
         log = SharedLog(tmp_path / name / "log", store, timeout_s=FOR_EVER_S)
-        role = Role(is_visitor=is_visitor)
+        role = Role(is_visitor=is_visitor, is_service=serves)
         node = node_of(machine, tmp_path / name, log if is_shared else "embedded", role, **sections)
         stack.push_async_callback(crash, node)
         await node.start()
@@ -281,17 +281,21 @@ async def test_replicas_that_are_compared_all_take_a_periodic_snapshot(start, ma
 
 
 @pytest.mark.parametrize("is_compared", [False, True])
-async def test_only_the_last_host_takes_a_snapshot_at_its_stop(start, machine, is_compared):
+async def test_a_host_saves_at_its_stop_while_the_others_answer(start, machine, is_compared):
     machine.has_reproducible_snapshots = is_compared
     first, last = [await start(name, machine) for name in "ab"]
     visitor = await start("visitor", machine, is_visitor=True)
     await first.propose(b"add 1")
 
-    await first.stop()
-    assert saved_by(machine) == []
+    machine.may_save.clear()
+    stopping = asyncio.create_task(first.stop())
+    await until_async(lambda: saved_by(machine))
+    assert (await last.propose(b"add 1")).value == b"2"
+    machine.may_save.set()
+    await stopping
     await last.stop()
 
-    assert (saved_by(machine), await published(visitor)) == (["b"], [1])
+    assert (saved_by(machine), await published(visitor)) == (["a", "b"], [2, 1])
 
 
 @pytest.mark.parametrize("is_compared", [False, True])
@@ -316,7 +320,9 @@ async def kill(node):
 
 @pytest.mark.slow
 async def test_a_host_that_was_just_killed_is_left_no_snapshot(start, machine, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._upgrade._ANSWER_S", 0.1)  # it is still a member then
+    monkeypatch.setattr(
+        "dengine_sm.node._last_snapshot._ANSWER_S", 0.1
+    )  # it is still a member then
     killed, last = [await start(name, machine) for name in "ab"]
     await last.propose(b"add 1")
     await kill(killed)
@@ -327,9 +333,10 @@ async def test_a_host_that_was_just_killed_is_left_no_snapshot(start, machine, m
 
 
 async def test_neither_is_a_worker_of_a_pool(start, machine, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(multiprocessing.current_process()._config, "daemon", True)
+        await start("pooled", machine)
     last = await start("a", machine)
-    monkeypatch.setitem(multiprocessing.current_process()._config, "daemon", True)
-    await start("pooled", machine)
     await last.propose(b"add 1")
 
     await last.stop()
@@ -397,7 +404,8 @@ async def test_new_nodes_apply_no_old_command_while_an_old_node_is_live(start, s
     assert [await total(one) for one in nodes] == [7, 7]
 
 
-async def test_a_new_node_replays_if_the_old_one_dies_in_the_handover(start, caplog):
+async def test_a_new_node_replays_if_the_old_one_dies_in_the_handover(start, caplog, monkeypatch):
+    monkeypatch.setattr("dengine_sm.log._snapshot_exchange._SILENCE_S", 0)
     old = await start("old", wallet(1))
     await old.propose(b"7")
 

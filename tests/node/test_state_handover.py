@@ -1,0 +1,191 @@
+"""On a shared log, other code continues from a snapshot, and tries it before it takes over."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from node.test_snapshot_timing import _short_polls as _short_polls
+from node.test_snapshot_timing import published, settled
+from node.test_snapshot_timing import start as start
+from support.polling import until_async
+from support.wallets import Wallet, crash, total, wallet
+
+from dengine_sm import DEngineError, SnapshotError, Survives
+from dengine_sm.node._internal import core_of
+
+in_memory_and_on_disk = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
+
+
+def edited(survives):
+    return wallet(1, survives, accepts=lambda _, entry: int(entry.data) < 1000)
+
+
+def broken(survives=Survives.NOTHING):
+    """Return a version 2 that cannot load a state with a large amount."""
+
+    def load(self, path):
+        if "5000" in str((state := Wallet.load(self, path))[2]):
+            raise KeyError("currency")
+        return state
+
+    return wallet(2, survives, load=load)
+
+
+# Stops
+
+
+@in_memory_and_on_disk
+async def test_an_edited_host_loads_what_was_saved_after_its_own_stop(start, survives):
+    for node in [await start(name, wallet(1, survives)) for name in "ab"]:
+        await node.propose(b"5000")
+        await node.stop()
+
+    assert await total(await start("a", edited(survives))) == 10_000
+
+
+@in_memory_and_on_disk
+async def test_a_withdrawn_canary_publishes_nothing_even_after_a_restart(start, survives):
+    service = await start("service", wallet(1, survives))
+    await service.propose(b"5000")
+
+    for _ in range(2):
+        await (await start("canary", edited(survives), serves=True)).stop()
+
+    assert await published(service) == []
+
+
+async def test_a_host_saves_once_a_snapshot_covers_its_replay(start):
+    service = await start("service", wallet(1))
+    await service.propose(b"1")
+    later = await start("later", wallet(1), serves=True)
+    await service.take_snapshot()
+    await settled(later, 1)
+    await later.propose(b"1")
+
+    await later.stop()
+
+    assert await published(service) == [2, 1]
+
+
+@pytest.mark.parametrize("sign", [None, "declared", "runs long", "follows commands"])
+async def test_a_node_that_joins_saves_unless_it_is_a_script(start, monkeypatch, sign):
+    if sign == "runs long":
+        monkeypatch.setattr("dengine_sm.node._last_snapshot._SCRIPT_S", 0)
+    service = await start("service", wallet(1))
+    joined = await start("joined", wallet(1), serves=sign == "declared")
+    await (service if sign == "follows commands" else joined).propose(b"1")
+
+    await joined.stop()
+
+    assert await published(service) == ([1] if sign else [])
+
+
+# Upgrades
+
+
+@pytest.mark.slow
+@in_memory_and_on_disk
+@pytest.mark.parametrize("is_warm", [False, True])
+async def test_a_failed_load_leaves_the_old_version_serving_and_startable(start, survives, is_warm):
+    old = await start("a", wallet(1, survives))
+    restarted = await start("b", wallet(1, survives), serves=True) if is_warm else None
+    await old.propose(b"1")
+    if restarted:
+        await restarted.stop()  # the new version can load this snapshot
+    await old.propose(b"5000")
+
+    for _ in range(2):
+        with pytest.raises(KeyError, match="currency"):
+            await start("b", broken(survives))
+
+    await old.propose(b"1")
+    assert await total(await start("b", wallet(1, survives))) == 5002
+    assert await total(await start("c", wallet(2, survives))) == 5002
+
+
+@in_memory_and_on_disk
+async def test_so_it_does_if_all_old_hosts_have_stopped(start, survives):
+    first, last = [await start(name, wallet(1, survives)) for name in "ab"]
+    for node, amount in (first, b"1"), (last, b"5000"):
+        await node.propose(amount)
+        await node.stop()
+
+    with pytest.raises(KeyError, match="currency"):
+        await start("a", broken(survives))
+
+    assert await total(await start("a", wallet(1, survives))) == 5001
+
+
+async def test_a_host_that_is_busy_with_a_snapshot_is_asked_again(start):
+    old = await start("a", wallet(1))
+    await old.propose(b"5000")
+
+    async with core_of(old).manager.snapshotting:
+        starting = asyncio.create_task(start("b", broken()))
+        await until_async(core_of(old).log._snapshots._awaiting_handover)
+
+    with pytest.raises(KeyError, match="currency"):
+        await starting
+    assert (await old.propose(b"1")).succeeded
+
+
+@pytest.mark.slow
+async def test_so_is_the_next_one_if_the_uploader_dies(start, monkeypatch):
+    monkeypatch.setattr("dengine_sm.log._snapshot_exchange._SILENCE_S", 0)
+    nodes = [await start(name, wallet(1)) for name in "ab"]
+    await nodes[0].propose(b"5000")
+    uploaders = []
+
+    with monkeypatch.context() as patch:
+        for node in nodes:
+            upload = lambda *_, node=node: uploaders.append(node) or asyncio.Future()  # noqa: E731
+            patch.setattr(core_of(node).log._manifest, "upload", upload)
+        starting = asyncio.create_task(start("c", broken()))
+        (doomed,) = await until_async(lambda: uploaders)
+    nodes.remove(doomed)
+    await settled(nodes[0], 1)
+    await crash(doomed)
+
+    with pytest.raises(KeyError, match="currency"):
+        await starting
+    assert (await nodes[0].propose(b"1")).succeeded
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", ["c", "cd"])
+async def test_under_writes_the_new_version_applies_no_old_command(start, names):
+    async def write(node):
+        with suppress(DEngineError):
+            while True:
+                acknowledged.append(await node.propose(b"5000"))
+
+    acknowledged, nodes = [], [await start(name, wallet(1)) for name in "ab"]
+    writers = asyncio.gather(*map(write, nodes))
+    await until_async(lambda: acknowledged)
+    new = wallet(2, accepts=lambda _, entry: {"wallet/2": False}[entry.format])
+
+    nodes = await asyncio.gather(*(start(name, new) for name in names))
+
+    await writers
+    assert {await total(one) for one in nodes} == {5000 * len(acknowledged)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["save fails", "only a client"])
+async def test_the_upgrade_proceeds_if_no_snapshot_can_come(start, monkeypatch, caplog, cause):
+    async def save(self, directory, last_included):
+        if self.len():
+            raise SnapshotError("the disk is full")
+        return await Wallet.generate_snapshot_data(self, directory, last_included)
+
+    monkeypatch.setattr("dengine_sm.node._upgrade._REHEARSAL_S", 3600)
+    if cause == "save fails":
+        old = await start("a", wallet(1, generate_snapshot_data=save))
+    else:
+        monkeypatch.setattr("dengine_sm.log._snapshot_exchange._DUTIES_S", 0)
+        await (await start("a", wallet(1))).stop()
+        old = await start("client", wallet(1), is_visitor=True)
+    await old.propose(b"7")
+
+    assert await total(await start("b", wallet(2))) == 7
+    assert "takes over without trying its load" in caplog.text
