@@ -24,7 +24,8 @@ a machine may lose its state, but it must never present a wrong one.
   snapshot only after installing it in a scratch directory, or says that it could not.
 - NODE-10: settings that change results or state are in the log, equal for all replicas.
 - NODE-11: a change of a custom machine's `snapshot_format` is an entry in the log, with a snapshot.
-  Nodes with an older version stop there, and `Entry.format` names the version of each entry.
+  Nodes with an older version stop there, and `Entry.format` names the version of each entry. Before
+  that entry, a new node that lacks their state loads their snapshot; if that fails, they serve on.
 
 **What a machine promises**
 
@@ -698,9 +699,10 @@ class BaseStateMachine:
 
     Code with a higher number appends a version entry to the log, and takes a snapshot there, which
     also goes to the backup. Later starts and restores begin after it. In a cluster, the new node
-    waits up to five minutes for the snapshot of a live old node. If all old nodes have crashed, one
-    new node continues from its own state, and the others install its snapshot. A node that has left
-    delays these steps by about three seconds.
+    waits up to a minute for a snapshot of the live old nodes, to try it before that entry, and up
+    to five minutes for their last one after it. If all old nodes have crashed, one new node
+    continues from its own state, and the others install its snapshot. A node that has left delays
+    these steps by about three seconds.
 
     Edited code under the same version can give replayed commands other results. Only numbered
     versions are refused as too old; a machine that had no format has the version `""`.
@@ -715,7 +717,8 @@ class BaseStateMachine:
 
     If the snapshot of a listed version does not load, the node refuses to start. A listed version
     also covers a state on disk, which `start` has to read or convert. That state is reused only
-    under the same class or backend name, and is not in the backup, so keep that name.
+    under the same class or backend name, and is not in the backup, so keep that name. In a cluster,
+    a later snapshot of another host replaces it at a start.
 
     The node rebuilds the state of an unlisted version from the log, with a warning. If the log has
     been purged, it starts on that state, warns, and takes a snapshot; without a state on disk, it

@@ -14,6 +14,9 @@ starts a node on a copy of the data. So a damaged backup, an unreadable state or
 the old instance alone. That trial doubles the time of the start. It is left out if the old instance
 has stopped cleanly, unless the schema of a `Machine` was edited.
 
+The old instance of a custom machine uploads a snapshot after its last commits, so that the new code
+need not replay them. That one comes after the trial.
+
 A displaced instance does not exit, because its replacement would take the backup over in turn. If
 it could not hand over, the new instance has everything up to its last `shipped_index`. Its
 directory keeps the lost commits, after the position that the new instance has logged, and `history`
