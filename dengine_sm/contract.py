@@ -380,9 +380,11 @@ class PlainStateMachine(Protocol):
     parameter needs a default. It then calls these four methods in one thread, and no others.
 
     The class may also set `readable_formats`, `same_commands_as`, `needs_serve` and
-    `has_reproducible_snapshots`; see `BaseStateMachine`. Each instance gets a copy of a list, dict
-    or set in the class body, unless the name is in capitals. The rules of `SimpleStateMachine` with
+    `has_reproducible_snapshots`; see `BaseStateMachine`. The rules of `SimpleStateMachine` with
     `strict=True` apply; that base class adds `entry`, `loaded_format`, `close` and reads by key.
+
+    Each instance gets a copy of a list, dict or set in the class body, unless the name is in
+    capitals. Where that is impossible, as with slots, the class is refused.
     """
 
     # The loader checks it. No annotation lets pyright accept it both with and without `ClassVar`.
@@ -772,18 +774,18 @@ class BaseStateMachine:
     def is_running(self) -> bool:
         """Tell whether `last_applied()` answers."""
         try:
-            self.last_applied()
+            _whole(self).last_applied()
         except NotRunningError:
             return False
         return True
 
     def is_empty(self) -> bool:
         """Tell whether `len()` is 0."""
-        return self.len() == 0
+        return _whole(self).len() == 0
 
     def entry_term(self, entry_id: int) -> int | None:
         """Return the term of the last entry applied, and None for others."""
-        last = self.last_applied()
+        last = _whole(self).last_applied()
         return last.term if entry_id == last.index and entry_id else None
 
     def update_last_applied(self, last_applied: LogId) -> None:
@@ -792,57 +794,70 @@ class BaseStateMachine:
         Raises:
             ValueError: it is another one; ids move by `apply_chunk` only.
         """
-        if last_applied != self.last_applied():
+        machine = _whole(self)
+        if last_applied != machine.last_applied():
             raise ValueError(
-                f"last_applied is {self.last_applied()}, not {last_applied}: expected entries "
+                f"last_applied is {machine.last_applied()}, not {last_applied}: expected entries "
                 "through apply_chunk; nothing changed"
             )
 
     def persist_last_applied(self, last_applied: LogId) -> None:
         """Confirm the applied id, and flush."""
-        self.update_last_applied(last_applied)
-        self.flush()
+        machine = _whole(self)
+        machine.update_last_applied(last_applied)
+        machine.flush()
 
     def snapshot_metadata(self) -> SnapshotMetadata | None:
         """Return the newest snapshot that was recorded since the start."""
-        self.last_applied()
-        return self._newest_snapshot
+        machine = _whole(self)
+        machine.last_applied()
+        return machine._newest_snapshot
 
     def update_last_snapshot_metadata(self, snapshot_metadata: SnapshotMetadata) -> None:
         """Record which snapshot is the newest."""
-        self.last_applied()
-        self._newest_snapshot = snapshot_metadata
+        machine = _whole(self)
+        machine.last_applied()
+        machine._newest_snapshot = snapshot_metadata
 
     def persist_last_snapshot_metadata(self, snapshot_metadata: SnapshotMetadata) -> None:
         """Record which snapshot is the newest, and flush."""
-        self.update_last_snapshot_metadata(snapshot_metadata)
-        self.flush()
+        machine = _whole(self)
+        machine.update_last_snapshot_metadata(snapshot_metadata)
+        machine.flush()
 
     def save_hard_state(self) -> None:
         """Flush."""
-        self.flush()
+        _whole(self).flush()
 
     def flush(self) -> None:
         """Sync every file in the machine's directory; none for a machine in memory."""
-        self.last_applied()
-        with storage_errors(self.directory, "sync"):
-            sync_tree(self.directory)
+        machine = _whole(self)
+        machine.last_applied()
+        with storage_errors(machine.directory, "sync"):
+            sync_tree(machine.directory)
 
     async def flush_async(self) -> None:
         """Flush in a worker thread."""
-        await asyncio.to_thread(self.flush)
+        await asyncio.to_thread(_whole(self).flush)
 
     async def reset(self) -> None:
         """Stop, destroy the state, empty the machine's directory, and start again."""
-        self.last_applied()
-        await awaited(self.stop())
-        if (destroy := destroy_method(self)) and not is_copy(self.directory):
+        machine = _whole(self)
+        machine.last_applied()
+        await awaited(machine.stop())
+        if (destroy := destroy_method(machine)) and not is_copy(machine.directory):
             destroy()
-        if self.directory.exists():
-            shutil.rmtree(self.directory)
-            self.directory.mkdir()
-        self._newest_snapshot = None
-        await awaited(self.start())
+        if machine.directory.exists():
+            shutil.rmtree(machine.directory)
+            machine.directory.mkdir()
+        machine._newest_snapshot = None
+        await awaited(machine.start())
+
+
+def _whole(machine: BaseStateMachine) -> BaseStateMachine:
+    """Return a machine; for a `SimpleStateMachine`, whose `flush` may be its own, the adapter."""
+    adapter_of = getattr(type(machine), "__adapter__", None)
+    return machine if adapter_of is None else adapter_of(machine)
 
 
 def destroy_method(owner: object) -> Callable[[], None] | None:

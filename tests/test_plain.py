@@ -8,6 +8,7 @@ import sys
 import threading
 from contextlib import closing
 from functools import partial
+from typing import ClassVar
 
 import attrs
 import pydantic
@@ -30,6 +31,7 @@ from dengine_sm import (
 )
 from dengine_sm._simple.names import _DECLARED
 from dengine_sm.config import NodeSection
+from dengine_sm.plugins import structure_options
 
 
 class Methods:
@@ -150,6 +152,60 @@ async def test_no_two_instances_share_a_container_of_the_class(tmp_path):
     assert (await totals(cls, tmp_path), cls.seen) == ([2, 2], [])
 
 
+async def test_init_already_sees_the_copy_of_a_container(tmp_path):
+    class Ledger(Plain):
+        defaults: ClassVar = {"lines": []}
+
+        def __init__(self):
+            super().__init__()
+            self._lines = self.defaults["lines"]
+            self._lines.append("opened")
+
+    await totals(Ledger, tmp_path)
+
+    assert Ledger.defaults == {"lines": []}
+
+
+async def test_a_private_connection_of_a_model_is_rolled_back(tmp_path):
+    class Rows(Model):
+        _db: sqlite3.Connection
+
+        def model_post_init(self, context):
+            self._db = sqlite3.connect(":memory:")
+            self._db.execute("CREATE TABLE t (x)")
+
+        def apply(self, command):
+            self._db.execute("INSERT INTO t VALUES (1)")
+            super().apply(command)
+
+        def query(self, query):
+            return b"%d" % self._db.execute("SELECT count(*) FROM t").fetchone()
+
+    assert await totals(partial(Rows, limit=3), tmp_path) == [1, 1]
+
+
+class Wrapper:
+    apply = query = save = load = None
+
+    def __init__(self, directory):
+        self.inner = Based(directory)
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+
+@pytest.mark.parametrize(
+    "cls",
+    [
+        Wrapper,
+        type("Dict", (Methods, dict), {"limit": 100, "total": 0}),
+        type("Chunks", (Plain,), {"apply_chunk": None}),
+    ],
+)
+async def test_a_class_that_resembles_the_other_kind_runs(tmp_path, cls):
+    assert await totals(cls, tmp_path) == [52, 104]
+
+
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -257,6 +313,7 @@ def test_a_test_supplies_the_entry():
 
     wallet.entry = Entry(3, 1, 5000, 0, b"")
 
+    assert copy.copy(wallet).entry == copy.deepcopy(wallet).entry == wallet.entry
     assert (wallet.entry.time_ms, wallet.entry.format) == (5000, "wallet/1")
     assert vars(wallet) == {"limit": 100, "total": 0}
 
@@ -281,6 +338,14 @@ def test_a_positional_argument_has_to_be_a_directory():
 
 
 # Annotations
+
+
+def test_an_option_whose_type_does_not_resolve_is_the_plugins_mistake():
+    options = attrs.define(type("Options", (), {"__annotations__": {"a": "Absent"}, "a": None}))
+
+    with pytest.raises(PluginError, match="Options: name 'Absent' is not defined; import"):
+        structure_options(Backend("wallet", Plain, options=options), {})
+
 
 PLUGIN = """
 from dengine_sm import Backend, SimpleStateMachine, hookimpl

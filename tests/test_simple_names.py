@@ -301,7 +301,7 @@ async def test_a_deadline_that_may_be_the_authors_is_due_once(tmp_path):
 async def test_an_inherited_method_uses_the_contracts_names(tmp_path):
     class Timed(BaseStateMachine):
         async def flush_async(self):
-            await super().flush_async()
+            await BaseStateMachine.flush_async(self)
             self.calls.append("timed")
 
     class Cache(Notes, Timed):
@@ -322,7 +322,9 @@ async def test_a_copy_has_what_the_node_gives_its_original(tmp_path, duplicate):
         def apply(self, command):
             draft = duplicate(self)
             draft.close()
-            self.calls += [draft.entry.data.decode(), draft.directory == self.directory]
+            with ThreadPoolExecutor() as pool:
+                entry, directory = pool.submit(lambda: (draft.entry, draft.directory)).result()
+            self.calls += [entry.data.decode(), directory == self.directory]
 
         def load(self, path):
             super().load(path)
@@ -348,3 +350,27 @@ def test_a_parameter_that_gets_the_directory_by_mistake_is_named(
     Seats(tmp_path)
 
     assert ("Seats.__init__ gets the machine's directory as limit" in caplog.text) == is_warned
+
+
+async def test_the_node_calls_a_patch_of_the_base_class(tmp_path, monkeypatch):
+    inherited, seen = SimpleStateMachine.apply_chunk, []
+
+    async def spy(self, chunk):
+        seen.extend(entry.data for entry in chunk)
+        return await inherited(self, chunk)
+
+    monkeypatch.setattr(SimpleStateMachine, "apply_chunk", spy)
+    await live_through(Notes, tmp_path, b"a")
+
+    assert b"a" in seen
+
+
+def test_a_mixin_keeps_its_own_keyword_strict():
+    class Parsing:
+        def __init_subclass__(cls, strict=False):
+            cls.is_pedantic = strict
+
+    class Mine(Notes, Parsing, strict=True):
+        pass
+
+    assert (Mine.is_pedantic, Mine.__traits__.is_strict) == (True, False)

@@ -8,7 +8,7 @@ import attrs
 
 from dengine_sm._base.structuring import structure
 from dengine_sm._loader.hooks import Backend, LogBackend
-from dengine_sm.errors import ConfigError
+from dengine_sm.errors import ConfigError, ContractViolationError
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
@@ -16,6 +16,7 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
 
     Raises:
         ConfigError: the table does not fit; has every problem.
+        PluginError: the type of an option cannot be resolved.
     """
     if isinstance(table, plug.options):
         return table
@@ -24,4 +25,9 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
     where = "state_machine.options" if isinstance(plug, Backend) else "log.options"
     if table and not attrs.fields(plug.options):
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
-    return structure(plug.options, table or {}, where=where)
+    try:
+        return structure(plug.options, table or {}, where=where)
+    except NameError as exc:
+        finding = f"{plug.options.__name__}: {exc}; import the types of options at run time"
+        text = f"the options of {plug.name!r} cannot be read: {finding}"
+        raise ContractViolationError(text, name=plug.name, findings=[finding]) from exc

@@ -10,17 +10,16 @@ from __future__ import annotations
 import inspect
 import re
 from abc import ABCMeta
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
-from functools import wraps
 from os import PathLike
 from pathlib import Path
-from typing import Any, TypeVar, cast, overload
+from typing import Any, Self, TypeVar, cast, overload
 
 import attrs
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._base.signatures import methods_of, signature_of
+from dengine_sm._base.signatures import attribute, methods_of, signature_of
 from dengine_sm._loader.traits import CUSTOM, STRICT_CUSTOM
 from dengine_sm._simple import sqlite
 from dengine_sm._simple.adapter import Adapter
@@ -30,8 +29,14 @@ from dengine_sm._simple.definition import (
     method_findings,
     violation,
 )
-from dengine_sm._simple.names import SubclassAdapter, class_attributes, share_names
-from dengine_sm._simple.subclass import RUNNERS, SubclassRunner, runner_of, supplied_to
+from dengine_sm._simple.names import (
+    FORWARDERS,
+    VALUES,
+    SubclassAdapter,
+    class_attributes,
+    share_names,
+)
+from dengine_sm._simple.subclass import RUNNERS, SubclassRunner, copy_of, runner_of, supplied_to
 from dengine_sm.contract import (
     ApplyResult,
     BaseStateMachine,
@@ -51,61 +56,6 @@ _NO_PATH = (
 )
 
 
-class _NoDirectoryError(TypeError, AttributeError):
-    """A plain object lacks what a node gives. Until 0.6.0, creating one raised `TypeError`."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__(
-            f"{name}() needs a directory for this: use dengine_sm.connect({name}, directory), or "
-            f"dengine_sm.without_node({name}, directory) in a unit test"
-        )
-
-
-class _Directory:
-    """`self.directory`, unless the author has an attribute of that name."""
-
-    def __get__(self, machine: object, owner: type) -> Path:
-        if machine is not None:
-            if directory := supplied_to(machine).get("directory"):
-                return Path(directory)
-            if runner := runner_of(machine):
-                return runner.directory
-        raise _NoDirectoryError(owner.__name__)
-
-
-class _LoadedFormat:
-    """`self.loaded_format`. A plain object loads the files of its own version by default."""
-
-    def __get__(self, machine: BaseStateMachine | None, owner: type) -> str:
-        if machine is None:
-            return ""
-        return runner.loaded_format if (runner := runner_of(machine)) else machine.snapshot_format
-
-
-class _Inherited(BaseStateMachine):
-    """Runs the base class's methods on the adapter, because they use names such as `flush`."""
-
-    directory: Path = cast("Path", _Directory())
-    _newest_snapshot: Any = property(
-        lambda self: _adapter(self)._newest_snapshot,
-        lambda self, metadata: setattr(_adapter(self), "_newest_snapshot", metadata),
-    )
-
-
-def _on_adapter(method: Callable[..., Any]) -> Callable[..., Any]:
-    def call(self: object, *args: Any, **kwargs: Any) -> Any:
-        return method(_adapter(self), *args, **kwargs)
-
-    async def call_async(self: object, *args: Any, **kwargs: Any) -> Any:
-        return await call(self, *args, **kwargs)
-
-    return wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
-
-
-for _name, _method in methods_of(BaseStateMachine).items():
-    setattr(_Inherited, _name, _on_adapter(_method))
-
-
 class _InitAtStart(ABCMeta):
     """Given a directory, leaves `__init__` to `start`, so that it may open files in that thread."""
 
@@ -115,8 +65,7 @@ class _InitAtStart(ABCMeta):
     def __call__(cls: type[T], **kwargs: Any) -> T: ...
     def __call__(cls, directory: Path | None = None, *args: Any, **kwargs: Any) -> Any:
         if directory is None and not args:
-            _initialize(machine := object.__new__(cast("Any", cls)), (), kwargs)
-            return machine
+            return _plain_object(cast("type[SimpleStateMachine]", cls), {}, (), kwargs)
         if not isinstance(directory, str | PathLike):
             raise TypeError(
                 f"{cls.__name__}() takes its first positional argument for a directory, observed "
@@ -124,14 +73,8 @@ class _InitAtStart(ABCMeta):
             )
         return _construct(cast("type[SimpleStateMachine]", cls), Path(directory), args, kwargs)
 
-    def mro(cls) -> list[type]:
-        """Let `_Inherited` hide `BaseStateMachine` alone, and no mixin that derives from that."""
-        order = [one for one in super().mro() if one is not _Inherited]
-        order.insert(order.index(BaseStateMachine), _Inherited)
-        return order
 
-
-class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
+class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     """A state machine in four plain methods: `apply`, `query`, `save` and `load`.
 
     `__init__` creates the empty state. A node runs it at each start, with either no arguments,
@@ -171,7 +114,7 @@ class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
 
     __traits__ = CUSTOM
     has_key_value_commands: bool | None = False
-    loaded_format: str = cast("str", _LoadedFormat())
+    loaded_format: str = ""
     """In `load`, the `snapshot_format` of the code that saved the file."""
 
     def apply(self, command: bytes) -> bytes | None:
@@ -225,6 +168,8 @@ class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
         supplied_to(self)["entry"] = entry
 
     def __init_subclass__(cls, *, strict: bool | None = None, **kwargs: Any) -> None:
+        if strict is not None and _has_strict_mixin(cls):
+            kwargs["strict"], strict = strict, None
         super().__init_subclass__(**kwargs)
         if strict is not None:
             cls.__traits__ = STRICT_CUSTOM if strict else CUSTOM
@@ -234,7 +179,16 @@ class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
     def __init__(self, directory: Path | None = None) -> None:
         pass  # `self.directory` is set already, so a subclass need not call this
 
+    def __copy__(self) -> Self:
+        return copy_of(self, getattr(super(), "__copy__", None), None)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return copy_of(self, getattr(super(), "__deepcopy__", None), memo)
+
     # The rest is the contract, for programs that call or override it. A node calls the adapter.
+
+    def __adapter__(self) -> BaseStateMachine:
+        return _adapter(self) if id(self) in RUNNERS else self
 
     def start(self) -> None:
         """Create the empty state."""
@@ -283,6 +237,9 @@ class SimpleStateMachine(_Inherited, metaclass=_InitAtStart):
         await Adapter.apply_snapshot_from_file(_adapter(self), metadata, snapshot_path)
 
 
+FORWARDERS.update(methods_of(BaseStateMachine, SimpleStateMachine))
+
+
 def without_node(cls: type[S], directory: Path, /, *args: Any, **kwargs: Any) -> S:
     """Build a plain object of a `SimpleStateMachine` that keeps files, for a unit test.
 
@@ -297,10 +254,25 @@ def without_node(cls: type[S], directory: Path, /, *args: Any, **kwargs: Any) ->
     """
     if SimpleStateMachine not in getattr(cls, "__mro__", ()):
         raise TypeError(f"expected a subclass of SimpleStateMachine, observed {cls!r:.80}")
+    path = Path(directory)
+    return _plain_object(cls, {"directory": path}, _arguments(cls, path, args, kwargs), kwargs)
+
+
+def _plain_object(
+    cls: type[S], supplied: dict[str, object], args: Sequence[Any], kwargs: dict[str, Any]
+) -> S:
     machine = object.__new__(cls)
-    supplied_to(machine)["directory"] = directory
-    _initialize(machine, _arguments(cls, Path(directory), args, kwargs), kwargs)
+    supplied_to(machine).update(supplied, loaded_format=cls.snapshot_format)
+    share_names(machine, VALUES)
+    _initialize(machine, args, kwargs)
     return machine
+
+
+def _has_strict_mixin(cls: type) -> bool:
+    """Tell whether a later base class takes the keyword `strict`, which 0.6.0 has left to it."""
+    later = cls.__mro__[cls.__mro__.index(SimpleStateMachine) + 1 :]
+    hooks = [attribute(one.__init_subclass__, "__func__") for one in later]
+    return any("strict" in signature_of(hook).parameters for hook in hooks if hook)
 
 
 def _adapter(machine: object) -> Adapter:

@@ -16,9 +16,10 @@ _OTHER = object()
 
 
 def slots_of(cls: type) -> list[str]:
-    """Return the names of the slots of a class and its bases."""
+    """Return the names of the attributes that `vars` omits: slots, and pydantic's private ones."""
     names = {name for base in cls.__mro__ for name in [*vars(base)] if not name.startswith("__")}
-    return sorted(name for name in names if inspect.ismemberdescriptor(getattr(cls, name, None)))
+    slots = [name for name in names if inspect.ismemberdescriptor(getattr(cls, name, None))]
+    return sorted([*slots, *getattr(cls, "__private_attributes__", ())])
 
 
 def attributes_of(machine: object) -> dict[str, Any]:

@@ -72,7 +72,8 @@ def read_as_author(read: Callable[[Any], Any], machine: Any) -> Any:
 
 def is_plain_object(machine: object) -> bool:
     """Tell whether an object has the four methods, and does not forward the twenty."""
-    return is_plain(type(machine)) and not hasattr(machine, "apply_chunk")
+    has_twenty = hasattr(machine, "apply_chunk") and hasattr(machine, "last_applied")
+    return not has_twenty and is_plain(type(machine))
 
 
 def _not_new(machine: object) -> ContractViolationError:

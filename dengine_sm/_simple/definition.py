@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping, MutableMapping, MutableSequence, MutableSet
-from typing import Any
 
 from dengine_sm._base.signatures import signature_of
 from dengine_sm.contract import BaseStateMachine
@@ -33,7 +32,7 @@ def method_findings(cls: type, stubs: type) -> list[str]:
     return findings
 
 
-def containers_in(members: Mapping[str, object]) -> dict[str, Any]:
+def containers_in(members: Mapping[str, object]) -> dict[str, object]:
     """Return the members of a class that would be one state for all machines, also after a stop."""
     return {
         name: value

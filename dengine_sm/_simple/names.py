@@ -22,14 +22,14 @@ from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.definition import DECLARATIONS
 from dengine_sm._simple.inferred_calls import calls_inherited, code_of
 from dengine_sm._simple.runner import Runner
-from dengine_sm._simple.subclass import RUNNERS, SubclassRunner
+from dengine_sm._simple.subclass import RUNNERS, SubclassRunner, runner_of, supplied_to
 from dengine_sm.contract import StateMachine, SupportsGetMany
 
 _MISSING: Any = object()
 _REQUIRED = methods_of(StateMachine)
 _DECLARED = {**OPTIONAL_METHODS, **_REQUIRED, "get_multi": SupportsGetMany.get_many}
 _ALWAYS_SHARED = {*_REQUIRED, "query", "handle_query"}
-_VALUES = {"directory", "loaded_format"}
+VALUES = {"directory", "loaded_format"}
 _READS = {"query", "get", "get_many", "get_multi", "len", "scan_prefix"}
 """A subclass writes these for the node, which calls them in the machine's thread."""
 _COROUTINES = {"apply_chunk", "generate_snapshot_data", "apply_snapshot_from_file"}
@@ -47,8 +47,21 @@ _MISTAKEN = (
     "%s.%s has the name of a method of the contract, so the node calls it, but it %s. The node "
     "ignores that. Rename the method"
 )
+FORWARDERS: dict[str, object] = {}
+"""The base class's methods. They only call the adapter's, unless a program has patched them."""
 
 logger = logging.getLogger("dengine_sm.node")
+
+
+class _NoDirectoryError(TypeError, AttributeError):
+    """A plain object lacks what a node gives. Until 0.6.0, creating one raised `TypeError`."""
+
+    def __str__(self) -> str:
+        name = self.args[0]
+        return (
+            f"{name}() needs a directory for this: use dengine_sm.connect({name}, directory), or "
+            f"dengine_sm.without_node({name}, directory) in a unit test"
+        )
 
 
 class _SharedName:
@@ -63,12 +76,10 @@ class _SharedName:
     def __init__(self, cls: type, name: str, for_node: type | None) -> None:
         self._cls, self._name, self._for_node = cls, name, for_node
         self.own = vars(cls).get(name, _MISSING)
-        owners = [one for one in cls.__mro__ if not (name == "directory" and _is_ours(one))]
-        first = next(filter(_is_defined, (_defined_in(one, name) for one in owners)), None)
+        first = next(filter(_is_defined, (_defined_in(one, name) for one in cls.__mro__)), None)
         self._storage: Any = first if inspect.isdatadescriptor(first) else None
         """The author's slot or property."""
-        self._inherited = getattr(Adapter, name, None) if _is_ours(for_node) else None
-        """The adapter's method, unless the subclass overrides it."""
+        self._is_inherited = _is_ours(for_node)
         self._may_be_own = (
             name in _NO_ANSWER and for_node is not None and _is_guessed(cls, for_node, name)
         )
@@ -92,8 +103,12 @@ class _SharedName:
             return vars(machine)[name]
         if runner and name in runner.patches:
             return runner.patches[name]
-        if runner and name in _VALUES and (value := getattr(runner, name)):
-            return value
+        if name in VALUES:
+            given = None if runner else supplied_to(machine).get(name)
+            if value := given or getattr(runner_of(machine), name, None):
+                return value
+            if not hasattr(self._cls, name):
+                raise _NoDirectoryError(type(machine).__name__)
         return self._of_class(machine, owner)
 
     def _of_class(self, machine: Any, owner: Any) -> Any:
@@ -108,8 +123,8 @@ class _SharedName:
             return runner.patches[name]
         if name in _READS and callable(read := vars(machine).get(name)):
             return _in_thread(runner, read)
-        if self._inherited is not None:
-            return self._inherited.__get__(adapter)
+        if self._is_inherited and getattr(cls, name) is FORWARDERS.get(name):
+            return getattr(Adapter, name).__get__(adapter)
         if cls is None:
             raise AttributeError(f"{self._cls.__name__}.{name} exists only for the machine's code")
         found = _bound(_defined_in(cls, name), machine, self._cls)
@@ -169,12 +184,12 @@ for _name in (*_REQUIRED, "handle_query", *DECLARATIONS):
     setattr(SubclassAdapter, _name, _Overridable(_name))
 
 
-def share_names(machine: object) -> None:
+def share_names(machine: object, names: Iterable[str] = ()) -> None:
     """Prepare the class of a new machine, unless that was done for an earlier one."""
     cls = type(machine)
-    for name in sorted({*_DECLARED, *_ALWAYS_SHARED, *_VALUES}):
+    for name in sorted(names or {*_DECLARED, *_ALWAYS_SHARED, *VALUES}):
         owners = [one for one in cls.__mro__ if _is_defined(_defined_in(one, name))]
-        if (owners or name in _VALUES) and not isinstance(vars(cls).get(name), _SharedName):
+        if (owners or name in VALUES) and not isinstance(vars(cls).get(name), _SharedName):
             # An override may call `super()`, so all that it overrides must be the node's too.
             inherited = next((one for one in owners if _is_ours(one)), None)
             overrides = owners[: owners.index(inherited)] if inherited else owners
@@ -200,7 +215,7 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
         return False
     if attribute(method, "__override__") or calls_inherited(method, {*cls.__mro__} - {owner}, name):
         return True
-    if name in _VALUES:
+    if name in VALUES:
         return False
     # A read of the wrong form is left to the loader's warning, if the base class has none.
     if name in _DECLARED and mismatches(_DECLARED[name], _bound(method, machine, cls)):

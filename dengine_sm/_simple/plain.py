@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from copy import deepcopy
 from functools import partial
+from inspect import Signature
 from pathlib import Path
 from typing import Any
 
@@ -31,11 +33,12 @@ def is_plain(cls: object) -> bool:
     """Tell whether a class is meant as a `PlainStateMachine`, even if it has mistakes."""
     if not isinstance(cls, type) or issubclass(cls, BaseStateMachine):
         return False
-    if hasattr(cls, "apply_chunk") or hasattr(cls, "__hosted__"):
+    has = partial(hasattr, cls)
+    if has("__hosted__") or (has("apply_chunk") and (has("last_applied") or has("__getattr__"))):
         return False
-    # A wrapper may forward the twenty methods, and have a `query` or a `save` of its own.
-    least = len(METHODS) if hasattr(cls, "__getattr__") else 2
-    return sum(hasattr(cls, name) for name in METHODS) >= least
+    if has("apply_chunk") or has("__getattr__"):  # it may be, or wrap, a machine of twenty methods
+        return all(map(has, [*METHODS, "snapshot_format"]))
+    return sum(map(has, METHODS)) >= 2
 
 
 def plain_class_of(factory: object) -> type | None:
@@ -50,7 +53,11 @@ def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path],
     Raises:
         PluginError: the class cannot be called so.
     """
-    signature, keywords = signature_of(factory), {"options": options[0]} if options else {}
+    keywords = {"options": options[0]} if options else {}
+    try:
+        signature = signature_of(factory)
+    except ValueError:  # it has the constructor of a built-in type
+        signature = Signature()
     asked = signature.parameters.get("directory")
     wanted = ["directory"] if asked and asked.default is asked.empty else []
     try:
@@ -61,7 +68,27 @@ def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path],
             "any, options, so every other parameter needs a default"
         )
         raise violation(cls, *_findings(cls), finding) from None
-    return lambda directory: factory(**keywords, **dict.fromkeys(wanted, directory))
+    given = factory if isinstance(factory, partial) else partial(cls)
+    keywords = given.keywords | keywords
+    return lambda path: _instantiate(cls, given.args, keywords | dict.fromkeys(wanted, path))
+
+
+def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+    """Call a class; if its body has containers, `__init__` already has to see copies of them."""
+    if not (containers := _containers_of(cls)):
+        return cls(*args, **kwargs)
+    machine = cls.__new__(cls, *args, **kwargs)
+    for name, value in containers.items():
+        with suppress(TypeError):  # the runner refuses what is still shared
+            vars(machine)[name] = deepcopy(value)
+    machine.__init__(*args, **kwargs)
+    return machine
+
+
+def _containers_of(cls: type) -> dict[str, object]:
+    members = {name: one for base in cls.__mro__[::-1] for name, one in vars(base).items()}
+    members.pop("model_config", None)  # pydantic's settings are no state, and neither are constants
+    return {name: one for name, one in containers_in(members).items() if not name.isupper()}
 
 
 class PlainAdapter(Adapter):
@@ -100,13 +127,6 @@ class _PlainRunner(Runner):
         self._create = create
 
     def _initialize(self) -> None:
-        members = {k: one for base in self.cls.__mro__[::-1] for k, one in vars(base).items()}
-        # Constants are no state, and neither are pydantic's settings.
-        shared = {
-            name: (value, len(value))
-            for name, value in containers_in(members).items()
-            if not (name.isupper() or name == "model_config")
-        }
         machine = self._create(self.directory)
         self.machine = lambda: machine
         own, declared = getattr(machine, "__dict__", None), _declared_by(self.cls)
@@ -115,16 +135,12 @@ class _PlainRunner(Runner):
             for name in _DECLARATIONS
             if own and name in own and own[name] != declared.get(name)
         ]
-        for name, (value, length) in shared.items():
-            if getattr(machine, name) is not value:
-                continue
-            if own is not None and len(value) == length:
-                own[name] = deepcopy(value)
-            else:
-                findings.append(
-                    f"{name}: all instances share this {type(value).__name__}; create it in "
-                    "__init__, or write its name in capitals if it is a constant"
-                )
+        findings += [
+            f"{name}: all instances share this {type(value).__name__}; create it in __init__, or "
+            "write its name in capitals if it is a constant"
+            for name, value in _containers_of(self.cls).items()
+            if getattr(machine, name) is value
+        ]
         if findings:
             raise violation(self.cls, *findings)
 
@@ -153,7 +169,7 @@ def _findings(cls: type) -> list[str]:
         elif name in _FLAGS and not isinstance(value, bool):
             wrong[name] = "True"
     findings += [
-        f"{name}: expected a class attribute that is no field or property, such as {value}"
+        f"{name}: expected a class attribute such as {value}; annotate it as ClassVar or not at all"
         for name, value in wrong.items()
     ]
     survives = getattr(cls, "survives", None)

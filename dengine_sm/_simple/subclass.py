@@ -6,6 +6,8 @@ Nothing is stored in the machine: its attributes are the author's, whose `save` 
 
 from __future__ import annotations
 
+import copy
+import copyreg
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -20,7 +22,7 @@ T = TypeVar("T")
 RUNNERS: dict[int, SubclassRunner] = {}
 """For the machines whose class was called with a directory."""
 _SUPPLIED: dict[int, dict[str, Any]] = {}
-"""For plain objects: what a test has given them in the place of a node."""
+"""For plain objects and copies: their `entry`, `directory` and `loaded_format`."""
 
 
 class SubclassRunner(Runner):
@@ -63,10 +65,27 @@ def runner_of(machine: object) -> SubclassRunner | None:
 
 
 def supplied_to(machine: object) -> dict[str, Any]:
-    """Return the values that a test has given a plain object; the caller may add to them."""
+    """Return what a test or its original has given an object; the caller may add to that."""
     if id(machine) not in _SUPPLIED:
         _keep(_SUPPLIED, machine, {})
     return _SUPPLIED[id(machine)]
+
+
+def copy_of(machine: T, inherited: Callable[..., T] | None, memo: dict[int, Any] | None) -> T:
+    """Copy a machine as `copy` would, deeply if there is a `memo`, and with what it was given."""
+    if inherited is not None:
+        duplicate = inherited() if memo is None else inherited(memo)
+    else:
+        reduce = copyreg.dispatch_table.get(type(machine))
+        parts = reduce(machine) if reduce else machine.__reduce_ex__(4)
+        duplicate = vars(copy)["_reconstruct"](machine, memo, *parts)  # it has no public form
+    supplied = supplied_to(duplicate)
+    supplied.update(supplied_to(machine))
+    if runner := runner_of(machine):
+        supplied.update(
+            entry=runner.entry, directory=runner.directory, loaded_format=runner.loaded_format
+        )
+    return duplicate
 
 
 def _keep(table: dict[int, T], machine: object, value: T) -> None:

@@ -111,7 +111,7 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
     metavar="[BOOLEAN]",
     help="Refuse to start without a CA for client certificates, which alone enables mTLS.",
 )
-@machine_option("Run this Machine class; the backend stores it.")
+@machine_option("Run this custom state machine, or this Machine class on the backend.")
 @click.option(
     "--quota-backend-bytes", "quota_bytes", metavar="SIZE", help="Overrides [server] quota_bytes."
 )
