@@ -345,7 +345,8 @@ async def test_a_stop_waits_for_the_slow_upload_of_its_snapshot(clocks, monkeypa
     async with node_on("old", wallet(1)) as old:
         await old.propose(b"5000")
 
-    assert (len(snapshots()), len(closings())) == (1, 1)
+    uploads = DirectoryTarget(Path("backup")).list("parts/")
+    assert (len(snapshots()), len(uploads), len(closings())) == (1, 1, 1)
 
 
 async def test_after_a_kill_an_idle_run_of_the_old_code_leaves_the_snapshot(monkeypatch):
