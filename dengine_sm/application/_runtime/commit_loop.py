@@ -47,6 +47,10 @@ _NOT_DEPLOYED = (
     "no node has deployed a schema on this log; start the service, which calls serve(). Nothing "
     "changed"
 )
+_LOG_IS_LATE = (
+    "the log answered too late for this node to keep the write lease, several times in a row; "
+    "nothing was committed"
+)
 _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
 
 logger = logging.getLogger("dengine_sm.application")
@@ -257,6 +261,8 @@ class Evaluator:
             may_be_long = not answers and timer_s <= write_lease.LONGEST_S
             if not (self._node and (cause := attempts.note_loss(may_be_long=may_be_long))):
                 continue
+            if attempts.is_log_late:  # no command or timer is to blame, so a client may retry
+                raise CommitLogError(_LOG_IS_LATE)
             if timer_s > attempts.took_s / 2:
                 await self._park_if_due(timer, cause)
             elif len(answers) > 1:
@@ -337,6 +343,8 @@ class Evaluator:
             running = self._worker.run(
                 lambda: state.evaluate(evaluation, requests, stamp, chore, rows)
             )
+            # A callback, because a renewal may still wait for the log when the evaluation ends.
+            running.add_done_callback(self._attempts.end)
             try:
                 if not await self._renew_lease(running, has_lease):
                     return await running

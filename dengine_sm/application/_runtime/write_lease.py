@@ -45,7 +45,7 @@ class Attempts:
         self.reserved_s = 0.0
         """The silence that the next evaluation has to reserve."""
         self.took_s = 0.0
-        """How long the evaluation took that has lost last."""
+        """How long the latest evaluation took, without the wait for the log after it."""
         self._began_s = self._heard_s = self._silent_s = 0.0
         self._losses = 0
 
@@ -53,6 +53,15 @@ class Attempts:
         """Note that an evaluation begins."""
         self._began_s = self._heard_s = time.monotonic()
         self._silent_s = 0.0
+
+    def end(self, _: object) -> None:
+        """Note that the evaluation has ended; a callback for its future."""
+        self.took_s = time.monotonic() - self._began_s
+
+    @property
+    def is_log_late(self) -> bool:
+        """Whether the evaluation was too short to explain the loss of the lease."""
+        return self.took_s < min(self._silent_s / 2, LONGEST_S)
 
     def note_renewal(self) -> None:
         """Note that this node has renewed its turn, or could have."""
@@ -62,7 +71,6 @@ class Attempts:
     def note_loss(self, *, may_be_long: bool) -> str:
         """Note that the effect has lost; return why another attempt is futile, if it is."""
         self.note_renewal()
-        self.took_s = self._heard_s - self._began_s
         if self.took_s > LONGEST_S and not may_be_long:
             return f"ran longer than a write lease may last, {LONGEST_S:g} s"
         # The waiters count from the moment that they saw the turn begin, which may be earlier.
