@@ -94,7 +94,10 @@ class CustomServer(CommandServer):
         strict_version = core_of(self._node).manager.sessions.strict_version
         if strict_version and OPENING in envelopes:
             # Only a worker of 0.6.0 or earlier names no version, and that has no strict class.
-            text = f"the service runs {strict_version!r}: this process needs the upgrade"
+            text = (
+                f"the service runs the strict version {strict_version!r}: this process needs the "
+                "upgrade to that version, and to dengine-sm 0.7.0 or later"
+            )
             outcomes: Outcomes = [ClientError(text, code="UNIMPLEMENTED")] * len(envelopes)
         else:
             outcomes = await commit_here(self._node, envelopes)

@@ -115,8 +115,8 @@ class NodeCore:
     ) -> None:
         self.role, self._shutdown_event = role, shutdown_event
         self.config = config
-        self._is_on_copy = role.is_copy
-        """Whether the directory is temporary, so that no advice may name it."""
+        self._is_trial = False
+        """Whether it only tries a start on a copy, before `auto_restore` takes a backup over."""
         self.source = source
         self.log = log
         self.shared = cast("SharedCommitLog", log) if log.is_shared else None
@@ -292,6 +292,7 @@ class NodeCore:
         snapshotter = self.snapshotter
         applier.at_mark = snapshotter.skip_mark if self.manager.evaluates else snapshotter.at_mark
         if (versions := self.manager.versions) is not None:
+            versions.is_trial = self._is_trial
             self._upgrade = Upgrade(
                 versions,
                 self.manager,
@@ -369,7 +370,12 @@ class NodeCore:
             and not (is_state_kept or self.role.is_copy)
         ):
             self.last_snapshot = LastSnapshot(
-                self.role, self.log, self.log_abilities.versions, self.applier, self.snapshotter
+                self.role,
+                versions.own,
+                self.log,
+                self.log_abilities.versions,
+                self.applier,
+                self.snapshotter,
             )
             await self.last_snapshot.note_start()
 
@@ -386,7 +392,7 @@ class NodeCore:
         log = checked_log(config.log.engine, config)
         role = Role(waiting_workers=lambda: [True])  # the copy needs no snapshot at its stop
         core = NodeCore(self.source, log, config, self._clock_source, role)
-        core._is_on_copy = True
+        core._is_trial = True
         await core.start()
         await core.stop()
 
@@ -640,8 +646,8 @@ class NodeCore:
         """Stop because log or machine failed. No entry is skipped to go on (NODE-8)."""
         if self.failure is None:
             if (failed := failed_command(error)) is not None:
-                is_shared = self.shared is not None
-                failed.report(error, self.config, is_shared=is_shared, is_copy=self._is_on_copy)
+                is_shared, is_copy = self.shared is not None, self.role.is_copy or self._is_trial
+                failed.report(error, self.config, is_shared=is_shared, is_copy=is_copy)
             else:
                 logger.error("node %s stops: %s", self.config.node.name, error)
             self.failure = error

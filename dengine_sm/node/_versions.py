@@ -41,6 +41,8 @@ class Versions:
         self._recorded, self._stored_name = recorded and as_declared(recorded), named
         self.is_serving = False
         """Whether the node has brought the log to its own version, and takes commands."""
+        self.is_trial = False
+        """Whether the state will be discarded, so that its replay changes nothing."""
         self.passed_over = 0
         """The index of the newest snapshot of this version that did not load; 0 without one."""
         self.load_error: Exception | None = None
@@ -200,7 +202,7 @@ class Versions:
 
     def report_replay(self) -> None:
         """Warn of the commands of other versions that this code has applied."""
-        for format, (first, last) in self.replayed.items():
+        for format, (first, last) in () if self.is_trial else self.replayed.items():
             logger.warning(
                 "the entries %d to %d were written under %r, and are replayed by %r, because %s. "
                 "If a command has changed its meaning and the code does not test Entry.format, "

@@ -335,6 +335,15 @@ async def test_edited_code_continues_from_the_state_of_the_old_one(survives, sto
     await cli_async("verify", "--target", "backup")
 
 
+async def test_the_replay_of_a_trial_start_causes_no_warning(caplog):
+    async with node_on("old", wallet(1)) as old:
+        await old.propose(b"5000")
+        await core_of(old).shipper.flush()
+
+        async with node_on("new", wallet(2)) as new:
+            assert (await total(new), "are replayed" in caplog.text) == (5000, False)
+
+
 async def test_a_stop_waits_for_the_slow_upload_of_its_snapshot(clocks, monkeypatch):
     def create_slowly(target, name, data):
         clocks[-1].advance(2 * name.startswith("parts/"))

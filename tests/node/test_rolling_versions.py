@@ -139,6 +139,18 @@ async def test_old_nodes_continue_beside_a_version_with_the_same_commands(start)
     assert new.status().snapshot.format == "wallet/2"
 
 
+async def test_an_old_node_that_stops_last_does_not_take_the_log_back_to_its_version(start):
+    old = await start("old", wallet(1))
+    new = await start("new", wallet(2, same_commands_as=["wallet/1"]))
+    await old.propose(b"1")
+    await old.stop()
+
+    third = wallet(3, readable_formats=["wallet/2"], same_commands_as=["wallet/2"])
+    await (await start("third", third)).propose(b"2")
+
+    assert await total(new) == 3
+
+
 async def test_an_older_node_cannot_join_a_log_without_a_snapshot(start):
     await start("new", wallet(2))
 
