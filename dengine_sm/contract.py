@@ -781,7 +781,7 @@ class BaseStateMachine:
 
     def is_empty(self) -> bool:
         """Tell whether `len()` is 0."""
-        return _whole(self).len() == 0
+        return self.len() == 0
 
     def entry_term(self, entry_id: int) -> int | None:
         """Return the term of the last entry applied, and None for others."""

@@ -154,16 +154,19 @@ async def test_no_two_instances_share_a_container_of_the_class(tmp_path):
 
 async def test_init_already_sees_the_copy_of_a_container(tmp_path):
     class Ledger(Plain):
-        defaults: ClassVar = {"lines": []}
+        OPEN = object()
+        _first: ClassVar = []
+        defaults: ClassVar = {"lines": _first, "state": OPEN}
 
         def __init__(self):
             super().__init__()
             self._lines = self.defaults["lines"]
             self._lines.append("opened")
+            assert self._lines is self._first and self.defaults["state"] is self.OPEN
 
     await totals(Ledger, tmp_path)
 
-    assert Ledger.defaults == {"lines": []}
+    assert Ledger.defaults == {"lines": [], "state": Ledger.OPEN}
 
 
 async def test_a_private_connection_of_a_model_is_rolled_back(tmp_path):
@@ -306,6 +309,14 @@ def test_a_subclass_without_a_directory_is_a_plain_object(tmp_path):
         node_of(cls, tmp_path)
 
 
+def test_a_deep_copy_of_a_wrapper_is_a_wrapper():
+    class View:
+        def __getattr__(self, name):
+            return getattr(Based(), name)
+
+    assert type(copy.deepcopy(View())) is View
+
+
 def test_a_test_supplies_the_entry():
     wallet = Based()
     with pytest.raises(AttributeError, match="in a unit test, first assign"):
@@ -313,7 +324,7 @@ def test_a_test_supplies_the_entry():
 
     wallet.entry = Entry(3, 1, 5000, 0, b"")
 
-    assert copy.copy(wallet).entry == copy.deepcopy(wallet).entry == wallet.entry
+    assert copy.copy(wallet).entry == wallet.entry
     assert (wallet.entry.time_ms, wallet.entry.format) == (5000, "wallet/1")
     assert vars(wallet) == {"limit": 100, "total": 0}
 

@@ -322,9 +322,7 @@ async def test_a_copy_has_what_the_node_gives_its_original(tmp_path, duplicate):
         def apply(self, command):
             draft = duplicate(self)
             draft.close()
-            with ThreadPoolExecutor() as pool:
-                entry, directory = pool.submit(lambda: (draft.entry, draft.directory)).result()
-            self.calls += [entry.data.decode(), directory == self.directory]
+            self.calls += [draft.entry.data.decode(), draft.directory == self.directory]
 
         def load(self, path):
             super().load(path)
@@ -374,3 +372,17 @@ def test_a_mixin_keeps_its_own_keyword_strict():
         pass
 
     assert (Mine.is_pedantic, Mine.__traits__.is_strict) == (True, False)
+
+
+async def test_a_shallow_copy_keeps_its_entry_in_any_thread(tmp_path):
+    class Undoing(Notes):
+        def apply(self, command):
+            self.calls.append(copy.copy(self))
+            return self.calls[0].entry.data
+
+    (machine := Undoing(tmp_path)).start()
+    results = await machine.apply_chunk([Entry(at, 1, 0, 0, b"%d" % at) for at in (1, 2)])
+
+    assert [one.value for one in results] == [b"1", b"1"]
+    assert (machine.calls[1].entry.data, machine.calls[1].directory) == (b"2", machine.directory)
+    machine.stop()

@@ -151,10 +151,10 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     @property
     def entry(self) -> Entry:
         """In `apply`, the log entry of the command, with its index, time and format."""
-        if runner := runner_of(self):
-            return runner.present_entry()
-        entry: Entry | None = supplied_to(self).get("entry")
+        entry: Entry | None = None if id(self) in RUNNERS else supplied_to(self).get("entry")
         if entry is None:
+            if runner := runner_of(self):
+                return runner.present_entry()
             raise AttributeError(
                 "self.entry exists only in apply on a node; in a unit test, first assign "
                 'machine.entry = Entry(index=1, term=1, time_ms=0, elapsed_ms=0, data=b"")'
@@ -166,6 +166,10 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         if runner_of(self) or not isinstance(entry, Entry):
             raise AttributeError("self.entry is the log's; only a unit test may assign an Entry")
         supplied_to(self)["entry"] = entry
+
+    @entry.deleter
+    def entry(self) -> None:
+        supplied_to(self).pop("entry", None)
 
     def __init_subclass__(cls, *, strict: bool | None = None, **kwargs: Any) -> None:
         if strict is not None and _has_strict_mixin(cls):
@@ -180,15 +184,12 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         pass  # `self.directory` is set already, so a subclass need not call this
 
     def __copy__(self) -> Self:
-        return copy_of(self, getattr(super(), "__copy__", None), None)
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        return copy_of(self, getattr(super(), "__deepcopy__", None), memo)
+        return copy_of(self, getattr(super(), "__copy__", None))
 
     # The rest is the contract, for programs that call or override it. A node calls the adapter.
 
     def __adapter__(self) -> BaseStateMachine:
-        return _adapter(self) if id(self) in RUNNERS else self
+        return _adapter(self) if runner_of(self) else self
 
     def start(self) -> None:
         """Create the empty state."""

@@ -75,12 +75,16 @@ def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path],
 
 def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
     """Call a class; if its body has containers, `__init__` already has to see copies of them."""
-    if not (containers := _containers_of(cls)):
+    containers = _containers_of(cls)
+    if not containers or type(cls).__call__ is not type.__call__:
         return cls(*args, **kwargs)
     machine = cls.__new__(cls, *args, **kwargs)
-    for name, value in containers.items():
-        with suppress(TypeError):  # the runner refuses what is still shared
-            vars(machine)[name] = deepcopy(value)
+    # A container may refer to another one, or to a sentinel, whose identity matters.
+    members = [one for base in cls.__mro__ for one in vars(base).values()]
+    memo = {id(one): one for one in members if type(one) is object}
+    with suppress(TypeError):  # the runner refuses what is still shared
+        for name, value in containers.items():
+            vars(machine)[name] = deepcopy(value, memo)
     machine.__init__(*args, **kwargs)
     return machine
 

@@ -71,14 +71,16 @@ def supplied_to(machine: object) -> dict[str, Any]:
     return _SUPPLIED[id(machine)]
 
 
-def copy_of(machine: T, inherited: Callable[..., T] | None, memo: dict[int, Any] | None) -> T:
-    """Copy a machine as `copy` would, deeply if there is a `memo`, and with what it was given."""
+def copy_of(machine: T, inherited: Callable[[], T] | None) -> T:
+    """Copy a machine as `copy.copy` would, together with what a node or a test has given it."""
     if inherited is not None:
-        duplicate = inherited() if memo is None else inherited(memo)
+        duplicate = inherited()
     else:
         reduce = copyreg.dispatch_table.get(type(machine))
         parts = reduce(machine) if reduce else machine.__reduce_ex__(4)
-        duplicate = vars(copy)["_reconstruct"](machine, memo, *parts)  # it has no public form
+        if isinstance(parts, str):  # the name of a global
+            return machine
+        duplicate = vars(copy)["_reconstruct"](machine, None, *parts)  # it has no public form
     supplied = supplied_to(duplicate)
     supplied.update(supplied_to(machine))
     if runner := runner_of(machine):
