@@ -370,12 +370,7 @@ class NodeCore:
             and not (is_state_kept or self.role.is_copy)
         ):
             self.last_snapshot = LastSnapshot(
-                self.role,
-                versions.own,
-                self.log,
-                self.log_abilities.versions,
-                self.applier,
-                self.snapshotter,
+                self.role, self.log, self.log_abilities.versions, self.applier, self.snapshotter
             )
             await self.last_snapshot.note_start()
 

@@ -1,13 +1,12 @@
 """Decides whether the node of a custom machine saves at a clean stop.
 
 The next code may be edited, and its replay could change what was acknowledged. So the node takes a
-snapshot, while the other hosts keep answering. It leaves that to others only in these cases:
+snapshot, while the other hosts keep answering. It leaves that to processes with its format only in
+these cases:
 
 - Workers with the same code wait for its directory. The last of them decides anew.
 - Its start has replayed commands that no published snapshot covers. Its own code may be the edited
   one, and a withdrawn canary must not make its replay permanent.
-- Hosts of a later version with the same commands have published a snapshot. One of this version
-  would take the log back to it, and miss the commands that only they know.
 - It is a script, which would otherwise publish the whole state at each run: it is not declared as
   the service, has joined running hosts within the last minute, and would save only its own
   commands.
@@ -20,7 +19,6 @@ from contextlib import suppress
 
 import attrs
 
-from dengine_sm._base.format_names import is_older
 from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsVersions
 from dengine_sm.log.contract import CommitLog
@@ -38,7 +36,6 @@ class LastSnapshot:
     """The last snapshot of one run of a node."""
 
     _role: Role
-    _format: str
     _log: CommitLog
     _cluster: SupportsVersions | None
     _applier: Applier
@@ -63,10 +60,8 @@ class LastSnapshot:
         hosts = await self._snapshotter.turns.leave()
         if self._log.is_shared:  # the hosts that have left count on this snapshot
             await self._applier.wait_applied(self._log.last_log_id.index)
-        newest = await self._snapshotter.settled_for_all()
-        saved_to = newest.last_included.index if newest else 0
-        is_outdated = newest is not None and is_older(self._format, newest.format)
-        if self._applier.applied.index <= saved_to or (is_outdated and not all(hosts.values())):
+        saved_to = await self._snapshotter.index_for_all()
+        if self._applier.applied.index <= saved_to:
             return
         workers = self._role.waiting_workers()
         if all([*hosts.values(), *workers]):

@@ -271,10 +271,11 @@ class Snapshotter:
         await self._announce_extra()
         await self.cover(index)
 
-    async def settled_for_all(self) -> SnapshotMetadata | None:
-        """Return `newest_for_all`, after a snapshot that is under way."""
+    async def index_for_all(self) -> int:
+        """Return where `newest_for_all` ends, after a snapshot that is under way; 0 without one."""
         async with self._writing:
-            return await self.newest_for_all()
+            newest = await self.newest_for_all()
+        return newest.last_included.index if newest else 0
 
     async def take_last(self) -> PublishedSnapshot:
         """Take a snapshot of the state that a stopping node leaves; the other nodes go on."""

@@ -139,11 +139,13 @@ async def test_old_nodes_continue_beside_a_version_with_the_same_commands(start)
     assert new.status().snapshot.format == "wallet/2"
 
 
-async def test_an_old_node_that_stops_last_does_not_take_the_log_back_to_its_version(start):
-    old = await start("old", wallet(1))
-    new = await start("new", wallet(2, same_commands_as=["wallet/1"]))
+async def test_the_second_deploy_replaces_the_snapshot_of_an_old_node_that_stopped_last(start):
+    second = wallet(2, same_commands_as=["wallet/1"])
+    old, new = await start("old", wallet(1)), await start("new", second)
     await old.propose(b"1")
     await old.stop()
+    await new.stop()
+    new = await start("new", second)
 
     third = wallet(3, readable_formats=["wallet/2"], same_commands_as=["wallet/2"])
     await (await start("third", third)).propose(b"2")
