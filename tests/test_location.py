@@ -123,10 +123,10 @@ def test_a_text_is_parsed_and_shown_without_its_password(given, kind, text, monk
 @pytest.mark.parametrize(
     ("authority", "value", "expected"),
     [
-        ("app:${V}@db", "ab/cd+ef==", "app:ab%2Fcd+ef==@db"),
-        ("app:${V}@db", "a@b:c?d#e,f [ü]", "app:a%40b:c%3Fd%23e,f%20%5Bü%5D@db"),
+        ("app:${V}@db", "ab/cd+ef==", "app:ab%2Fcd%2Bef%3D%3D@db"),
+        ("app:${V}@db", "a@b:c?d#e,f [ü]", "app:a%40b%3Ac%3Fd%23e%2Cf%20%5B%C3%BC%5D@db"),
         ("app:${V}@db", "a%2Fb%2f50%%zz%4", "app:a%2Fb%2f50%25%25zz%254@db"),
-        ("app:${V}@db", "${V}\n", "app:$%7BV}@db"),
+        ("app:${V}@db", "${V}\n", "app:%24%7BV%7D@db"),
         ("${V}@db", "me@corp:a/b", "me%40corp:a%2Fb@db"),
         ("app:pw@${V}", "[::1]:5432,db", "app:pw@[::1]:5432,db"),
         ("${V}", "app:pw@db:5432", "app:pw@db:5432"),

@@ -67,7 +67,12 @@ def _expanded_url(url: str) -> str:
             return found[0]
         if not re.match("[^,?]*@", found.string[found.end() :]):  # in a host
             return text
-        return _encoded_login(inputs.one_line(text))
+        if not _needs_encoding(text := inputs.one_line(text)):  # a plugin may not decode it
+            return text
+        # Before the login's colon, a variable may hold both the user and the password.
+        is_password = ":" in found.string[: found.start()].rpartition(",")[2]
+        encoded = quote(os.fsencode(text), safe="" if is_password else ":")
+        return re.sub("%25(?=[0-9A-Fa-f]{2})", "%", encoded)
 
     scheme, _, rest = url.partition("://")
     authority, slash, path = rest.partition("/")
@@ -81,16 +86,12 @@ def _expanded_url(url: str) -> str:
     return f"{scheme}://{authority}{slash}{path}"
 
 
-def _encoded_login(text: str) -> str:
-    """Percent-encode only what a parser of URLs would misread, because a plugin may not decode."""
-
-    def encoded(char: str) -> str:
-        # `urlsplit` refuses a character whose normal form has a delimiter, such as U+2100.
-        is_special = char != ":" and re.search(r"[/?#@:%\[\]\\ ]", normalize("NFKC", char))
-        return quote(os.fsencode(char), safe="") if is_special or not char.isprintable() else char
-
-    text = "".join(map(encoded, text)).replace("${", "$%7B")  # the URL may be expanded again
-    return re.sub("%25(?=[0-9A-Fa-f]{2})", "%", text)
+def _needs_encoding(login: str) -> bool:
+    """Tell whether a parser of URLs, or a second expansion, would misread a part of a login."""
+    if not login.isprintable() or re.search(r"\$\{|%(?![0-9A-Fa-f]{2})", login):
+        return True
+    # `urlsplit` also refuses a character whose normal form has a delimiter, such as U+2100.
+    return bool(re.search(r"[/?#@:\[\]\\ ]", normalize("NFKC", login.replace(":", ""))))
 
 
 def is_url(text: str) -> bool:
