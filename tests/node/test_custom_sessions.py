@@ -25,6 +25,7 @@ from support.ports import free_port
 from support.variants import spread, usually
 
 from dengine_sm import (
+    ClientError,
     CommitLogError,
     CorruptionError,
     NodeBuilder,
@@ -323,6 +324,8 @@ def test_a_counter_is_exact_under_kills(tmp_path, machine):
                 done.append(session.propose(b"add").value)
             except ResultLostError:
                 done.append(None)
+            except ClientError as exc:  # a first attempt just after a kill is refused, not repeated
+                assert (exc.code, exc.outcome_known) == ("UNAVAILABLE", True)
 
     (process, address), done, stop = serve(str(free_port())), [], False
     try:
