@@ -19,6 +19,7 @@ from dengine_sm._base.platform import lock
 
 _FOLDER, _REPLICA, _CHECK = ".connect", "replica-", "check-"
 _KEY = "deploy_progress"
+_MOST_READS = 5
 
 
 class _Note:
@@ -102,14 +103,16 @@ def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any
 
 
 def _notes(data_dir: Path, prefix: str) -> list[str]:
-    found = set[str]()
-    for path in (data_dir / _FOLDER).glob(f"{prefix}*"):
+    found, paths = set[str](), [*(data_dir / _FOLDER).glob(f"{prefix}*")]
+    for path in paths:  # which may grow meanwhile
         with suppress(OSError), open(path, "rb") as file:
             try:
                 lock(file.fileno(), is_shared=True)
             except BlockingIOError:
                 found.add(file.read().decode(errors="replace"))
             else:
-                if os.path.samestat(os.fstat(file.fileno()), path.stat()):  # or it is replaced
+                if os.path.samestat(os.fstat(file.fileno()), path.stat()):
                     path.unlink()
+                elif paths.count(path) < _MOST_READS:  # its process has just replaced it
+                    paths.append(path)
     return sorted(found)
