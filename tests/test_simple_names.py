@@ -281,10 +281,19 @@ def test_a_stopped_machine_is_freed(tmp_path):
 
 @pytest.mark.parametrize("answer", [lambda: "2031-05-02", lambda: 0, lambda: min([]), list])
 async def test_a_helper_that_only_other_code_calls_does_not_stop_the_node(tmp_path, answer):
-    names = ["next_deadline", "times", "users", "revisions", "leases", "describe_machine"]
+    names = ["next_deadline", "times", "revisions", "leases", "describe_machine"]
     cls = type("Todo", (Notes,), dict.fromkeys(names, lambda self: answer()))
 
     assert await live_through(cls, tmp_path, b"a") == {"calls": ["a"]}
+
+
+async def test_an_error_of_users_is_not_taken_for_no_users(tmp_path):
+    listing = type("Club", (Notes,), {"users": lambda self: ["a member"]})
+    failing = type("Club", (Notes,), {"users": lambda self: 1 / 0})
+
+    assert await live_through(listing, tmp_path, b"a") == {"calls": ["a"]}
+    with pytest.raises(ZeroDivisionError):
+        await live_through(failing, tmp_path)
 
 
 async def test_a_deadline_that_may_be_the_authors_is_due_once(tmp_path):

@@ -41,8 +41,11 @@ _DOUBT = (
     "does not call it. Rename it, or mark it with @typing.override (typing_extensions.override "
     "on Python 3.11) if the node should call it"
 )
-_NO_ANSWER = {"next_deadline": None, "times": (0, 0), "users": None}
-"""A node calls these unasked. It gets this value if the method turns out to be the author's own."""
+_NO_ANSWER = {"next_deadline": None, "times": (0, 0)}
+"""A node calls these unasked. It gets this value if the method turns out to be the author's own.
+
+`users` is not among them: after an error there, a server must not go on without a login.
+"""
 _MISTAKEN = (
     "%s.%s has the name of a method of the contract, so the node calls it, but it %s. The node "
     "ignores that. Rename the method"
@@ -265,8 +268,10 @@ def _answer_if_fitting(runner: Runner, name: str, method: Callable[[], Any]) -> 
             case "next_deadline", int() | float():
                 # `apply` gets no entry without data, so a deadline that has passed may never end.
                 return answer if answer > runner.elapsed_ms else None
-            case ("next_deadline", None) | ("times", [int(), int()]) | ("users", _):
-                return tuple(answer) if name == "times" else answer
+            case "next_deadline", None:
+                return None
+            case "times", [int(), int()]:
+                return tuple(answer)
         problem = f"has returned {type(answer).__name__}"
     warn_once(logger.name, _MISTAKEN, runner.cls.__name__, name, problem)
     return _NO_ANSWER[name]
