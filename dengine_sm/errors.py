@@ -36,6 +36,9 @@ from typing import Any
 class DEngineError(Exception):
     """Base of all errors that dengine_sm raises on purpose."""
 
+    is_lasting = False
+    """True if waiting is known not to help, as with a wrong password. No retry follows then."""
+
     def __reduce__(self) -> str | tuple[Any, ...]:
         """Let `pickle` and `copy` skip our constructors, which need more than `args`."""
         cls = type(self)
@@ -200,6 +203,10 @@ class ConfigError(DEngineError):
 class CommitLogError(DEngineError):
     """The commit log refused or failed; nothing of the call was committed."""
 
+    def __init__(self, *args: object, is_lasting: bool = False) -> None:
+        super().__init__(*args)
+        self.is_lasting = is_lasting
+
 
 class ProposalOutcomeUnknown(DEngineError):  # noqa: N818 - names an outcome, not a failure
     """The command may or may not be committed; it was not acknowledged.
@@ -249,7 +256,10 @@ class ClientError(DEngineError):
     when a write may or may not have happened.
     """
 
-    def __init__(self, message: str, *, code: str, outcome_known: bool = True) -> None:
+    def __init__(
+        self, message: str, *, code: str, outcome_known: bool = True, is_lasting: bool = False
+    ) -> None:
         super().__init__(message)
+        self.is_lasting = is_lasting
         self.code = code
         self.outcome_known = outcome_known

@@ -16,7 +16,7 @@ from contextvars import Context
 from itertools import islice
 from typing import cast
 
-from dengine_sm._base.call_errors import as_wrong_call
+from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import Backoff
 from dengine_sm._connect.custom_socket import Outcomes
@@ -33,10 +33,6 @@ from dengine_sm.node._session_table import RESULT_LOST, Refusal
 _MAX_BATCH_BYTES = 1 << 20
 _GATHER_S = 0.002
 """After a batch of several calls, the next one waits so long for their callers to return."""
-
-
-class NoRetryError(ClientError):
-    """Nothing was sent, and further attempts would fail too."""
 
 
 class Call:
@@ -156,12 +152,12 @@ class CommandQueue:
         calls, size_bytes = list[Call](), 0
         with self._lock:
             for call in [*islice(self._waiting, MAX_BATCH_COMMANDS)]:
-                is_other = calls and call.may_have_run != calls[0].may_have_run
-                if is_other or size_bytes >= _MAX_BATCH_BYTES:
+                size_bytes += len(call.command)
+                is_full = size_bytes > _MAX_BATCH_BYTES  # a large command is refused alone
+                if calls and (is_full or call.may_have_run != calls[0].may_have_run):
                     break
                 del self._waiting[call]
                 calls.append(call)
-                size_bytes += len(call.command)
             if not calls:
                 self._wake = wake
         return calls
@@ -212,7 +208,8 @@ class CommandQueue:
             self._release(call)
             return outcome
         if isinstance(outcome, ProposalOutcomeUnknown):
-            outcome = ClientError(str(outcome), code="UNAVAILABLE", outcome_known=False)
+            unknown = ClientError(str(outcome), code="UNAVAILABLE", outcome_known=False)
+            outcome = lasting_like(outcome, unknown)
         is_unknown = isinstance(outcome, ClientError) and not outcome.outcome_known
         call.may_have_run = was_in_doubt or is_unknown
         call.failures += 1
@@ -220,15 +217,15 @@ class CommandQueue:
             self._release(call)
             if not isinstance(outcome, ClientError):  # the reason why the node cannot start
                 return outcome
-            if outcome.code not in TEMPORARY:
+            if outcome.is_lasting or outcome.code not in TEMPORARY:
                 return as_wrong_call(outcome)
             if self.is_closing:
                 return _closed(call)
         elif call.session is None:
             return outcome
-        elif isinstance(outcome, NoRetryError):
+        elif isinstance(outcome, ClientError) and outcome.is_lasting:
             text = f"the command may or may not have run, and no node can tell: {outcome}"
-            return ClientError(text, code=outcome.code, outcome_known=False)
+            return ClientError(text, code=outcome.code, outcome_known=False, is_lasting=True)
         if time.monotonic() < call.began_s + self._timeout_s:
             return None
         is_known = not call.may_have_run

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Sequence
 from typing import cast
 
+from dengine_sm._base.call_errors import lasting_like
 from dengine_sm._base.loop_guard import cancel_all
-from dengine_sm._connect.command_queue import Call, CommandQueue, NoRetryError
+from dengine_sm._connect.command_queue import Call, CommandQueue
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm._connect.custom_socket import Outcomes, commit_here, send_envelopes
 from dengine_sm._connect.election import Happened
@@ -99,7 +100,8 @@ class CustomRouter(Router):
             if isinstance(error, ProposalOutcomeUnknown) or not getattr(
                 error, "outcome_known", True
             ):
-                raise ClientError(str(error), code="UNAVAILABLE") from error  # no command was sent
+                unsent = ClientError(str(error), code="UNAVAILABLE")  # no command was sent
+                raise lasting_like(error, unsent) from error
             raise error
 
     async def _commit(self, node: Node | None, commands: Sequence[bytes]) -> Outcomes:
@@ -160,11 +162,13 @@ class CustomRouter(Router):
             if isinstance(error, StorageFormatError) and hosting.membership.has_higher_version():
                 raise ClientError(str(error), code="UNAVAILABLE")
             if is_machines_own(error):  # unwrapped, it would seem to come from this call
-                raise NoRetryError(
+                raise ClientError(
                     f"the node cannot start, because {hosting.machine.cls.__name__} has raised "
                     f"{type(error).__name__}: {error}; start a worker with corrected code",
                     code="INTERNAL",
+                    is_lasting=True,
                 ) from error
             if not is_known:
-                raise NoRetryError(f"{type(error).__name__}: {error}", code="UNAVAILABLE")
+                text = f"{type(error).__name__}: {error}"
+                raise ClientError(text, code="UNAVAILABLE", is_lasting=True)
         return super()._route(is_known)

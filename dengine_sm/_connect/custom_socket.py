@@ -1,8 +1,9 @@
 """The commands and queries of a custom state machine on the command socket.
 
 A request with commands is a CBOR array of envelopes. The answer has an item for each:
-`[is_refusal, index, outcome, value]`, or an error as `[code, is_known, text]`. A query and its
-answer are sent as they are, and a `QueryError` is the outcome `REJECTED`.
+`[is_refusal, index, outcome, value]`, or an error as `[code, is_known, text]`. If its errors are
+all lasting, the answer's own outcome is `REJECTED`, which workers of 0.6.0 do not read. A query and
+its answer are sent as they are, and a `QueryError` is the outcome `REJECTED`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, TypeAlias, cast
 
+from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.command_socket import MOST_BYTES, Answer, CommandClient, CommandServer
 from dengine_sm._connect.router import as_from_server
@@ -65,14 +67,17 @@ def _as_sent(error: BaseException) -> ClientError:
 
 def send_envelopes(socket: CommandClient, envelopes: Sequence[bytes]) -> Outcomes:
     """Make one attempt to commit envelopes in the hosting process; this blocks."""
+    if len(request := encode([*map(bytes, envelopes)])) > MOST_BYTES:
+        text = f"a command has {len(request)} bytes: the hosting process takes {MOST_BYTES}"
+        return [ClientError(text, code="UNAVAILABLE", is_lasting=True)] * len(envelopes)
     try:
-        answer = socket.send(encode([*map(bytes, envelopes)]))
+        answer = socket.send(request)
     except ProposalOutcomeUnknown as exc:
         return [exc] * len(envelopes)
     if answer is None:
         refusal = ClientError("the hosting process does not take commands", code="UNAVAILABLE")
         return [refusal] * len(envelopes)
-    return [*map(_unpacked, decode(answer.value or b""))]
+    return [_unpacked(item, not answer.succeeded) for item in decode(answer.value or b"")]
 
 
 def send_query(socket: CommandClient, query: bytes) -> bytes | QueryError | None:
@@ -101,7 +106,9 @@ class CustomServer(CommandServer):
             outcomes: Outcomes = [ClientError(text, code="UNIMPLEMENTED")] * len(envelopes)
         else:
             outcomes = await commit_here(self._node, envelopes)
-        self._write(Answer.APPLIED, encode([*map(_packed, outcomes)]))
+        lasting = {is_lasting(one) for one in outcomes if isinstance(one, Exception)}
+        answer = Answer.REJECTED if lasting == {True} else Answer.APPLIED
+        self._write(answer, encode([*map(_packed, outcomes)]))
 
     def _ask(self, query: bytes) -> None:
         loop = asyncio.get_running_loop()
@@ -130,8 +137,9 @@ def _packed(result: ApplyResult | Exception) -> list[Any]:
     return [result.code, result.outcome_known, str(result).encode(errors="replace")]
 
 
-def _unpacked(item: list[Any]) -> ApplyResult | Exception:
+def _unpacked(item: list[Any], is_lasting: bool) -> ApplyResult | Exception:
     if len(item) == 3:
-        return ClientError(item[2].decode(), code=item[0], outcome_known=item[1])
+        code, is_known, text = item
+        return ClientError(text.decode(), code=code, outcome_known=is_known, is_lasting=is_lasting)
     is_refusal, index, outcome, value = item
     return (Refusal if is_refusal else ApplyResult)(index, _OUTCOMES[outcome], value)

@@ -77,7 +77,7 @@ class Batcher(Generic[A]):
         try:
             answers = await self._send([item for items, _ in batch for item in items])
         except Exception as exc:
-            if len(batch) > 1 and isinstance(exc, ClientError) and exc.code in self._of_one_caller:
+            if len(batch) > 1 and isinstance(exc, ClientError) and self._may_be_of_one(exc):
                 for caller in batch:
                     self._start([caller])
                 return
@@ -89,6 +89,9 @@ class Batcher(Generic[A]):
             if not future.done():
                 future.set_result(answers[start:stop])
             start = stop
+
+    def _may_be_of_one(self, error: ClientError) -> bool:
+        return error.code in self._of_one_caller or (error.is_lasting and error.outcome_known)
 
 
 _Caller = tuple[Sequence[bytes], "asyncio.Future[Sequence[A]]"]

@@ -16,7 +16,7 @@ import attrs
 from google.protobuf.message import Message
 
 from dengine_sm._base import inputs
-from dengine_sm._base.call_errors import as_wrong_call
+from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.deprecation import loaded, old_parameters
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.points_in_time import shown
@@ -487,7 +487,7 @@ class Client:
                 return ApplyResult(0, Outcome.REJECTED)
             if exc.outcome_known:
                 raise
-            raise ProposalOutcomeUnknown(str(exc)) from exc
+            raise lasting_like(exc, ProposalOutcomeUnknown(str(exc))) from exc
         result = apply_result(response.result)
         return Refusal(*attrs.astuple(result)) if response.is_refusal else result
 
@@ -498,7 +498,7 @@ class Client:
         except ClientError as exc:
             if exc.outcome_known:
                 raise as_wrong_call(exc) from exc.__cause__
-            raise ProposalOutcomeUnknown(str(exc)) from exc
+            raise lasting_like(exc, ProposalOutcomeUnknown(str(exc))) from exc
 
     # The node
 

@@ -41,6 +41,8 @@ NOTHING_DONE = {
 """Statuses that say that no command was committed."""
 _OF_ONE_SERVER = {Status.FAILED_PRECONDITION, Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED}
 """Statuses after which another server may do better."""
+_OF_THE_LOGIN = {Status.UNAUTHENTICATED, Status.PERMISSION_DENIED}
+"""Statuses that are lasting, also from a proxy or an earlier release, which do not say so."""
 _NO_LEADER = "etcdserver: no leader"
 """etcd's services say so when the log is out of reach, and no command was committed."""
 _CUT_OFF = (_NO_LEADER, "this node is cut off from the log")
@@ -62,7 +64,7 @@ def new_backoff(longest_s: float = _LONGEST_PAUSE_S) -> Backoff:
 
 async def pause_after(error: ClientError, backoff: Backoff) -> None:
     """Give servers time to come back; raise the error if another try would not help."""
-    if error.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
+    if error.is_lasting or error.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         raise error
     # A refusal costs the node little, so the client asks again soon.
     await backoff.pause(1.0 if isinstance(error, NodeCutOffError) else math.inf)
@@ -110,6 +112,8 @@ class Servers:
         """Open streams by server, method and connection."""
         self.current = 0
         """Index of the server to ask first."""
+        self._refusing: set[int] = set()
+        """The servers that have ended a stream with a lasting error, since any other error."""
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def open(self) -> None:
@@ -141,13 +145,13 @@ class Servers:
             ClientError: the last server's error.
         """
         self.check_loop()
-        data = request.SerializeToString()
+        data, refusing = request.SerializeToString(), set[int]()
 
         async def ask(index: int, channel: Channel) -> tuple[int, bytes | ClientError]:
             try:
                 return index, await channel.call(path, data, self.timeout_s, self.metadata)
             except RpcError as exc:
-                return index, self._failed(index, exc, writes=False)
+                return index, self._failed(index, exc, refusing, writes=False)
 
         calls = [asyncio.create_task(ask(*one)) for one in enumerate(self._channels)]
         error = self._closed()
@@ -198,7 +202,7 @@ class Servers:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + (self.timeout_s if timeout_s is None else timeout_s)
         first, count = self.current, len(self._channels)
-        error = self._closed()
+        error, refusing = self._closed(), set[int]()
         order = [*range(first, count), *range(first)]
         for asked, index in enumerate(order):  # which may grow meanwhile
             left_s = deadline_s - loop.time()
@@ -211,7 +215,7 @@ class Servers:
                 answer = await channel.call(path, data, limit_s, metadata)
                 return response_type.FromString(answer)
             except RpcError as exc:
-                error = self._failed(index, exc, writes)
+                error = self._failed(index, exc, refusing, writes)
                 if exc.status not in _OF_ONE_SERVER or not error.outcome_known:
                     break
                 if len(order) == count > 1 and isinstance(error, NodeCutOffError):
@@ -247,7 +251,7 @@ class Servers:
                 del self._streaming[shared]
                 await channel.close()
             if isinstance(error, RpcError):
-                raise self._failed(index, error, writes=False) from error
+                raise self._failed(index, error, self._refusing, writes=False) from error
 
         self._streaming[shared] += 1
         stack.push_async_exit(leave)
@@ -269,8 +273,16 @@ class Servers:
             code="CLOSED",
         )
 
-    def _failed(self, index: int, error: RpcError, writes: bool) -> ClientError:
-        """Ask another server first from now on, if that may help; return the error to raise."""
+    def _failed(self, index: int, error: RpcError, refusing: set[int], writes: bool) -> ClientError:
+        """Ask another server first from now on, if that may help; return the error to raise.
+
+        What another server may do better is lasting only once all of them are among the `refusing`.
+        """
+        if is_lasting := error.is_lasting or error.status in _OF_THE_LOGIN:
+            refusing.add(index)
+            is_lasting = error.status not in _OF_ONE_SERVER or len(refusing) == len(self.targets)
+        else:
+            refusing.clear()
         if error.status in _OF_ONE_SERVER and self.current == index:
             self.current = (index + 1) % len(self.targets)
         is_known = not writes or isinstance(error, NotSentError) or error.status in NOTHING_DONE
@@ -285,6 +297,7 @@ class Servers:
             f"server {self.targets[index]!r}: {error}{doubt}",
             code=error.status.name,
             outcome_known=is_known,
+            is_lasting=is_lasting,
         )
         result.__cause__ = error
         return result

@@ -7,6 +7,7 @@ from collections import deque
 from functools import partial
 from itertools import count
 
+from dengine_sm._base.call_errors import lasting_like
 from dengine_sm.errors import (
     CommitLogError,
     DataLossError,
@@ -77,6 +78,6 @@ class Appender:
 def outcome_of(error: DEngineError) -> DEngineError:
     """Return what the callers of a batch get when it was not stored for certain."""
     if isinstance(error, InDoubtError | DataLossError):
-        return ProposalOutcomeUnknown(f"{error}; the command may be committed")
+        return lasting_like(error, ProposalOutcomeUnknown(f"{error}; the command may be committed"))
     kind = NotRunningError if isinstance(error, NotRunningError) else CommitLogError
-    return kind(f"{error}; nothing was committed")
+    return lasting_like(error, kind(f"{error}; nothing was committed"))

@@ -281,7 +281,8 @@ class SharedLog:
             if batch.size_bytes > self.max_append_bytes:
                 raise CommitLogError(
                     f"a command has {batch.size_bytes} bytes: {self.store.name} takes "
-                    f"{self.max_append_bytes}{self._limit_advice}"
+                    f"{self.max_append_bytes}{self._limit_advice}",
+                    is_lasting=True,
                 )
             await self._appender.append(batch)
         except DEngineError as exc:

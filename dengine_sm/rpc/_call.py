@@ -16,6 +16,7 @@ from dengine_sm.rpc import _frames
 from dengine_sm.rpc._connection import Connection
 from dengine_sm.rpc._frames import END_HEADERS, END_STREAM, MAX_FRAME, FrameError
 from dengine_sm.rpc._messages import (
+    LASTING_TRAILER,
     PREFIX,
     RpcError,
     Status,
@@ -351,6 +352,8 @@ class Call(Stream):
         fields = [(b"grpc-status", b"%d" % error.status)]
         if error.message:
             fields.append((b"grpc-message", encode_message(error.message)))
+        if error.is_lasting:
+            fields.append((LASTING_TRAILER, b"true"))
         trailers = _frames.header_block(fields)
         self.connection.drop_unsent(self)
         self._end(trailers if self._has_begun else _HEADERS + trailers)

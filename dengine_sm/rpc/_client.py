@@ -18,7 +18,7 @@ from dengine_sm.rpc import _frames, _unix
 from dengine_sm.rpc._connection import Connection
 from dengine_sm.rpc._frames import END_STREAM, MAX_FRAME, ErrorCode, FrameError
 from dengine_sm.rpc._limits import Limits, Total
-from dengine_sm.rpc._messages import RpcError, Status, encode_timeout, pack
+from dengine_sm.rpc._messages import LASTING_TRAILER, RpcError, Status, encode_timeout, pack
 from dengine_sm.rpc._stream import Stream
 
 
@@ -34,6 +34,7 @@ class Response:
     status: Status | None
     """The call's, which ends it."""
     message: str
+    is_lasting: bool = False
 
 
 _STATUSES = {b"%d" % status: status for status in Status}
@@ -59,6 +60,7 @@ def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
         http_status=fields.get(b":status", b"200").decode("latin-1"),
         status=None if status is None else _STATUSES.get(status, Status.UNKNOWN),
         message=unquote(fields.get(b"grpc-message", b"").decode("latin-1")),
+        is_lasting=LASTING_TRAILER in fields,
     )
 
 
@@ -103,7 +105,9 @@ class ClientCall(Stream):
         """End the call if these are trailers."""
         if headers.status is not None:
             if headers.status:
-                self.error = RpcError(headers.status, headers.message)
+                self.error = RpcError(
+                    headers.status, headers.message, is_lasting=headers.is_lasting
+                )
         elif ended or not headers.http_status.startswith(("200", "1")):  # 1xx precede a response
             text = f"HTTP status {headers.http_status} and no gRPC status"
             # A rate limit refuses before forwarding; a 5xx may come after the server has acted.
@@ -384,7 +388,8 @@ class Channel:
                     await self.close()
         except OSError as exc:
             text = f"cannot connect to {self.address!r}: {exc or 'it takes too long'}"
-            raise NotSentError(Status.UNAVAILABLE, text) from exc
+            is_lasting = isinstance(exc, ssl.SSLCertVerificationError)
+            raise NotSentError(Status.UNAVAILABLE, text, is_lasting=is_lasting) from exc
         if self._is_closed:
             raise NotSentError(Status.UNAVAILABLE, f"the channel to {self.address!r} is closed")
         assert self._connection is not None

@@ -43,10 +43,15 @@ class Status(enum.IntEnum):
 class RpcError(Exception):
     """A call that ended with another status than OK; handlers raise it to refuse."""
 
-    def __init__(self, status: Status, message: str = "") -> None:
+    def __init__(self, status: Status, message: str = "", *, is_lasting: bool = False) -> None:
         super().__init__(f"{status.name}: {message}")
         self.status = status
         self.message = message
+        self.is_lasting = is_lasting
+        """Whether waiting cannot help. It travels as a trailer, which other clients ignore."""
+
+
+LASTING_TRAILER = b"dengine-sm-lasting"
 
 
 def encode_message(message: str) -> bytes:

@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from dengine_sm import rpc
+from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.deprecation import old_parameters
 from dengine_sm.api import client_pb2, cluster_pb2, node_pb2
 from dengine_sm.config import ServerSection
@@ -410,7 +411,7 @@ def refusal_for(path: str, error: Exception) -> RpcError:
         case _:
             logger.error("%s failed", path, exc_info=error)
             return RpcError(Status.INTERNAL, f"{type(error).__name__}: {error}")
-    return RpcError(status, str(error))
+    return RpcError(status, str(error), is_lasting=is_lasting(error))
 
 
 def _reachable(address: str) -> str:

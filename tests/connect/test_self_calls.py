@@ -74,7 +74,7 @@ def test_a_call_in_apply_through_the_node_of_a_client_fails_too(url):
     with (
         connect(machine, url) as own,
         connect(machine, url, host=False) as client,
-        pytest.raises(ClientError, match=f"Calling has raised NoRetryError.*{REFUSAL}"),
+        pytest.raises(ClientError, match=f"Calling has raised ClientError.*{REFUSAL}"),
     ):
         own.execute(b"add 1")
 

@@ -432,7 +432,7 @@ def _without_commands() -> Iterator[None]:
         yield
     except ProposalOutcomeUnknown as exc:
         text = f"no command was committed, since the log did not answer: {exc}"
-        raise CommitLogError(text) from exc
+        raise CommitLogError(text, is_lasting=exc.is_lasting) from exc
 
 
 def _report_parked(number: int, name: str) -> None:

@@ -232,7 +232,8 @@ class FileLog:
             return
         if batch.size_bytes > self.max_append_bytes:
             text = f"{batch.size_bytes} bytes are more than the log takes at once"
-            batch.fail(CommitLogError(f"{text}, {self.max_append_bytes}; nothing was committed"))
+            text += f", {self.max_append_bytes}; nothing was committed"
+            batch.fail(CommitLogError(text, is_lasting=True))
             return
         is_large = batch.size_bytes > _PIECE_BYTES and max(map(len, batch.commands)) > _PIECE_BYTES
         try:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
+from dengine_sm._base.call_errors import lasting_like
 from dengine_sm._base.codec import encode
 from dengine_sm._connect.election import Action, Happened
 from dengine_sm._connect.election_loop import ElectionLoop
@@ -109,7 +110,7 @@ class MachineRouter(Router):
             try:
                 return await self.sessions.execute(lambda *once: encode([*call, *once]) + suffix)
             except ProposalOutcomeUnknown as exc:  # no session was opened, so nothing was sent
-                raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
+                raise lasting_like(exc, ClientError(str(exc), code="DEADLINE_EXCEEDED")) from exc
 
         return await until_deployed(partial(self.retry, send, may_repeat=bool(key)), self.timeout_s)
 
