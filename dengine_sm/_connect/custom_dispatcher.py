@@ -99,6 +99,7 @@ class CustomDispatcher(Dispatcher):
         """Return the error of one caller; those of a batch share theirs."""
         if type(error) is ClientError:
             shared, error = error, ClientError(str(error), code=error.code)
+            error.is_lasting = shared.is_lasting
             error.outcome_known, error.__cause__ = shared.outcome_known, shared.__cause__
             add_cause(error, self._directory)
         return error.with_traceback(None)
