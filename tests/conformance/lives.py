@@ -7,6 +7,7 @@ import csv
 import glob
 import json
 import re
+import socket
 import time
 import zlib
 from functools import partial
@@ -63,6 +64,19 @@ class Notes(SimpleStateMachine):
 class ReadsTheClock(Notes):
     def key(self, name):
         return name if time.time() else ""
+
+
+class SendsItsNames(Notes):
+    def __init__(self):
+        super().__init__()
+        self.near, self.far = socket.socketpair()
+
+    def close(self):
+        self.near.close()
+        self.far.close()
+
+    def key(self, name):
+        return self.far.recv(self.near.send(b"x")) and name
 
 
 class KeepsWhatWasRead(Notes):

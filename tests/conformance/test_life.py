@@ -41,6 +41,13 @@ def test_a_clock_is_noticed_in_a_thread_that_start_has_begun(trial_of):
         CHECKS["DET-2"](None, trial_of("ReadsTheClock"))
 
 
+@pytest.mark.slow
+def test_traffic_gets_a_warning(trial_of):
+    CHECKS["DET-2"](None, trial := trial_of("SendsItsNames"))
+
+    assert "in SendsItsNames.key uses a socket" in dict(trial.properties)["warning"]["what"]
+
+
 def test_a_history_shrinks_to_the_steps_that_cause_the_same_failure():
     def live(history, note):
         names = {step.name for step in history}

@@ -60,11 +60,21 @@ class DeterminismChecks:
 
     @check("DET-2")
     def test_det_2_applying_looks_at_the_log_alone(self, trial: Trial) -> None:
-        """Apply a log, and detect any use of clocks, randomness, environment, files or network."""
+        """Apply a log, and detect any use of clocks, randomness, environment, files or network.
+
+        Traffic on a socket that was open before gets a warning, because the machine may keep its
+        state on a server. Imports, logging, time zones and installed packages' data are allowed.
+        """
         with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
             process = trial.spawn(apply_watched, trial.directory(), case.chunks)
-            for what, place in process:
+            [(found, traffic)] = process
+            for what, place in found.items():
                 case.expect(f"{what} while applying", "not called", place)
+            for place in sorted(traffic):
+                trial.warn(
+                    f"{place} uses a socket while applying, as every replica and replay will",
+                    "move this call out of apply, unless it only reaches the machine's own storage",
+                )
 
     @check("DET-3")
     def test_det_3_expiry_follows_the_log(self, trial: Trial) -> None:

@@ -7,21 +7,27 @@ native libraries are not seen.
 
 from __future__ import annotations
 
+import _socket
+import ast
 import datetime
 import dis
 import functools
 import gc
+import linecache
 import locale
 import math
 import os
 import random
+import re
 import socket
 import sys
 import threading
 import time
 import uuid
+import zoneinfo
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from contextlib import suppress
+from itertools import islice, pairwise
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import TYPE_CHECKING, Any
@@ -37,16 +43,18 @@ _PACKAGE = Path(__file__).parents[2]
 _KIT = str(_PACKAGE / "conformance"), str(_PACKAGE / "application/_hosted/conformance")
 _ENGINE = StoredEngine.write.__code__.co_filename
 """Calls that come through this file are a storage engine's, which may look at anything."""
-_MACHINERY = (
-    "asyncio",
-    "concurrent",
-    "importlib",
-    "logging",
-    "threading.py",
-    "traceback.py",
-    "warnings.py",
-)
-"""Parts of Python that look at clocks and files for their own sake."""
+_UNWATCHED = {"importlib._bootstrap", "_frozen_importlib", "logging", "logging.handlers"}
+"""The code that these modules run is no part of applying: a module's body, or a log handler."""
+_TELEMETRY = {"loguru", "opentelemetry", "prometheus_client", "sentry_sdk", "structlog"}
+_MACHINERY = _TELEMETRY | {
+    *("_py_warnings", "_strptime", "argparse", "asyncio", "concurrent", "importlib", "inspect"),
+    *("queue", "sysconfig", "tempfile", "threading", "traceback", "warnings", "weakref"),
+}
+"""Packages that look at clocks, files and sockets for their own sake."""
+_MAY_TIME = _MACHINERY | {"httpcore", "httpx", "psycopg", "redis", "requests", "urllib3"}
+"""Network clients have timeouts. Their connections and traffic are noticed nevertheless."""
+_MAY_CONFIGURE = _MAY_TIME | {"dateutil", "pydantic", "pytz", "zoneinfo"}
+"""These read their settings and data from the environment and from files."""
 
 _CLOCKS = [
     *("time", "monotonic", "perf_counter", "process_time", "thread_time", "clock_gettime"),
@@ -72,20 +80,25 @@ _FUNCTIONS: dict[Any, str] = {
     if (function := getattr(module, name, None)) is not None
 }
 """Built-in functions by themselves: the name that a module gave them does not matter."""
-_METHODS = {
-    (owner, name): f"{owner.__name__}.{name}()"
-    for owner in (datetime.datetime, datetime.date)
-    for name in ("now", "utcnow", "today")
-}
+_CONVERSIONS = {time.gmtime: 1, time.asctime: 1, time.strftime: 2}
+"""With this many arguments, a function converts a given time and reads no clock."""
+_SEEDS = {random.Random.seed.__code__, random.Random.setstate.__code__}
+_LOCAL_FORMAT = re.compile(r"(.?[<>=^])?[-+ z#\d.]*n")
 _ENVIRON = {
     getattr(type(os.environ), name).__code__ for name in ("__getitem__", "__iter__", "__len__")
 }
 _FILE_EVENTS = ("open", "os.listdir", "os.scandir")
 _OTHER_EVENTS = ("socket.", "subprocess.")
+_TRAFFIC_EVENTS = ("socket.sendto", "socket.sendmsg")
+_WAKEUPS = ("_write_to_self", "_read_from_self")
+"""The methods in which an event loop uses its own pair of sockets."""
 
 
 class NondeterminismDetector:
     """Writes down what a machine looks at, besides its own directory.
+
+    A context manager for any number of blocks. It watches the present thread, and the threads that
+    have begun in one of its blocks.
 
     Args:
         directory: the machine's own directory.
@@ -94,79 +107,161 @@ class NondeterminismDetector:
     def __init__(self, directory: Path) -> None:
         self.found: dict[str, str] = {}
         """Maps each source of nondeterminism to the first line of code that used it."""
-        self._directory = str(directory)
+        self.traffic: set[str] = set()
+        """The lines that sent or received on a socket, which may lead to the machine's storage."""
+        places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH
+        self._allowed = tuple(os.path.join(one, "") for one in places)
+        self._unseeded: dict[int, random.Random] = {}
         self._is_armed = False
-        sys.addaudithook(self._audit)
+        _add_audit_hook()
 
     def __enter__(self) -> None:
+        self._earlier = sys.getprofile(), threading.getprofile()
+        self._unseeded.clear()
         self._is_armed = True
         threading.setprofile(self._profile)  # of threads that begin now
         sys.setprofile(self._profile)
 
     def __exit__(self, *_: object) -> None:
-        sys.setprofile(None)
-        threading.setprofile(None)
+        sys.setprofile(self._earlier[0] if callable(self._earlier[0]) else None)  # not cProfile
+        threading.setprofile(self._earlier[1])
         self._is_armed = False
 
     def _profile(self, frame: FrameType, event: str, function: Any) -> None:
         if not self._is_armed:
             return
         if event == "c_call":
-            what = _looked_at(function, frame)
+            self._called_builtin(function, frame)
         elif event == "call":
-            what = "os.environ" if frame.f_code in _ENVIRON else _unseeded(frame)
-            if line := _line_of_local_format(frame.f_code):
-                self._notice("the locale, by the format 'n'", frame, line)
-        else:
-            return
+            self._called(frame)
+
+    def _called(self, frame: FrameType) -> None:
+        if frame.f_code in _ENVIRON:
+            self._notice("os.environ", _blamed(frame, _MAY_CONFIGURE))
+        elif frame.f_code in _SEEDS:
+            self._unseeded.pop(id(generator := frame.f_locals["self"]), None)
+            if frame.f_locals.get("a", ...) is None:
+                self._unseeded[id(generator)] = generator
+        elif line := _line_of_local_format(frame.f_code):
+            self._notice("the locale, by the format 'n'", _blamed(frame, _MAY_TIME, line))
+
+    def _called_builtin(self, function: Any, caller: FrameType) -> None:
+        # The owner may be any object: `hash`, `==` and `isinstance` would run its code.
+        owner: Any = getattr(function, "__self__", None)
+        name, what = function.__name__, _FUNCTIONS.get(function)
         if what:
-            self._notice(what, frame)
-
-    def _audit(self, event: str, args: tuple[Any, ...]) -> None:
-        if not self._is_armed:
-            return
-        if event in _FILE_EVENTS and not str(args[0]).startswith(self._directory):
-            self._notice(f"{event}({args[0]!r})", sys._getframe(1))
-        elif event.startswith(_OTHER_EVENTS):
-            self._notice(event, sys._getframe(1))
-
-    def _notice(self, what: str, frame: FrameType | None, line: int = 0) -> None:
-        """Write down the line that is to blame: the innermost that is not of Python itself."""
-        while frame is not None:
-            file = frame.f_code.co_filename
-            if any(frame.f_code is getattr(one, "__code__", None) for one in gc.callbacks):
-                return  # Hypothesis times each collection, and one can begin anywhere
-            if not is_stdlib(file):
-                if not file.startswith(_KIT) and not _is_below(_ENGINE, frame):
-                    self.found.setdefault(
-                        what, f"{file}:{line or frame.f_lineno} in {frame.f_code.co_qualname}"
-                    )
+            if _is_harmless(function, caller):
                 return
-            file = file.replace("<frozen ", os.sep)
-            if any(f"{os.sep}{part}" in file for part in _MACHINERY):
-                return
-            frame = frame.f_back
+        elif name in ("random", "getrandbits"):
+            if owner is random._inst:
+                what = f"random.{name}()"
+            elif id(owner) in self._unseeded:
+                what = "random.Random() without a seed"
+        elif name in ("now", "utcnow", "today"):
+            if issubclass(type(owner), type) and issubclass(owner, datetime.date):
+                what = f"{owner.__name__}.{name}()"
+        elif _is_traffic(type(owner), name, caller) and (place := _blamed(caller, _TELEMETRY)):
+            self.traffic.add(place)
+        if what:
+            self._notice(what, _blamed(caller, _MAY_TIME))
+
+    def _audit(self, event: str, args: tuple[Any, ...], caller: FrameType) -> None:
+        if event in _FILE_EVENTS:
+            if not self._may_open(args[0]):
+                self._notice(f"{event}({args[0]!r})", _blamed(caller, _MAY_CONFIGURE))
+        elif event not in _TRAFFIC_EVENTS:
+            self._notice(event, _blamed(caller, _MACHINERY))
+
+    def _may_open(self, file: object) -> bool:
+        """Tell whether a file is the machine's, a time zone, a package's data, or open already."""
+        if not isinstance(file, str | bytes | os.PathLike):
+            return file is not None
+        path = os.path.join(os.fsdecode(file), "")
+        return path.startswith(self._allowed) or _is_installed(path)
+
+    def _notice(self, what: str, place: str | None) -> None:
+        if place:
+            self.found.setdefault(what, place)
 
 
-def _is_below(file: str, frame: FrameType | None) -> bool:
-    while frame is not None and frame.f_code.co_filename != file:
+@functools.cache  # a hook cannot be removed, so all detectors share one
+def _add_audit_hook() -> None:
+    def audit(event: str, args: tuple[Any, ...]) -> None:
+        if event in _FILE_EVENTS or event.startswith(_OTHER_EVENTS):
+            detector = getattr(sys.getprofile(), "__self__", None)
+            if isinstance(detector, NondeterminismDetector) and detector._is_armed:
+                detector._audit(event, args, sys._getframe(1))
+
+    sys.addaudithook(audit)
+
+
+def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | None:
+    """Return the author's innermost line; None if it has called one of the excused packages."""
+    # Hypothesis times each collection, and one can begin anywhere.
+    callbacks = [getattr(one, "__code__", None) for one in gc.callbacks]
+    stack = []
+    while frame is not None and not (code := frame.f_code).co_filename.startswith(_KIT):
+        if code in callbacks or code.co_filename == _ENGINE or _module(frame) in _UNWATCHED:
+            return None
+        stack.append(frame)
         frame = frame.f_back
-    return frame is not None
-
-
-def _looked_at(function: Any, caller: FrameType) -> str | None:
-    """Return what a built-in function looks at, besides its arguments."""
-    try:
-        if what := _FUNCTIONS.get(function):
-            # `random.sample` and others need no exact digits.
-            is_safe = function.__module__ == "math" and is_stdlib(caller.f_code.co_filename)
-            return None if is_safe else what
-        owner = function.__self__
-        if owner is random._inst and function.__name__ in ("random", "getrandbits"):
-            return f"random.{function.__name__}()"
-        return _METHODS.get((owner, function.__name__))
-    except (AttributeError, TypeError):  # no method, or not hashable
+    if (author := _authors_frame(stack)) is None:
         return None
+    called = stack[: stack.index(author)]
+    if not excused.isdisjoint(map(_package, called)):
+        return None
+    number = line if line and not called else author.f_lineno
+    return f"{author.f_code.co_filename}:{number} in {author.f_code.co_qualname}"
+
+
+def _authors_frame(stack: list[FrameType]) -> FrameType | None:
+    """Return the innermost frame of the machine's own code, given the innermost frame first."""
+    frames = [one for one in stack if not is_stdlib(one.f_code.co_filename)]
+    frames = [one for one in frames if _package(one) not in _MAY_CONFIGURE]
+    frames = [one for one in frames if _package(one) != "dengine_sm"] or frames
+    frames = [one for one in frames if not one.f_code.co_filename.startswith("<")] or frames
+    own = [one for one in frames if not _is_installed(one.f_code.co_filename)]
+    # An installed plugin is the first package that was called; later ones are its libraries.
+    own = own or [one for one in frames if _package(one) == _package(frames[-1])]
+    return next(iter(own), None)
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def _package(frame: FrameType) -> str:
+    return _module(frame).partition(".")[0]
+
+
+def _is_installed(path: str) -> bool:
+    return any(f"{kind}-packages{os.sep}" in path for kind in ("site", "dist"))
+
+
+def _is_traffic(owner: type, method: str, caller: FrameType) -> bool:
+    if issubclass(owner, _socket.socket):
+        return method.startswith(("send", "recv")) and caller.f_code.co_name not in _WAKEUPS
+    return method in ("read", "write") and owner.__name__ == "_SSLSocket"
+
+
+def _is_harmless(function: Any, caller: FrameType) -> bool:
+    """Tell whether this call of one of `_FUNCTIONS` gives the same on every host."""
+    if function in _CONVERSIONS:
+        code = caller.f_code
+        _, line, _, column = next(islice(code.co_positions(), caller.f_lasti // 2, None))
+        return _argument_counts(code.co_filename).get((line, column), 0) >= _CONVERSIONS[function]
+    # `random.sample` and others need no exact digits.
+    return function.__module__ == "math" and is_stdlib(caller.f_code.co_filename)
+
+
+@functools.cache
+def _argument_counts(file: str) -> dict[tuple[int | None, int | None], int]:
+    """Map the end of each call to its number of arguments, which a profile function is not told."""
+    with suppress(SyntaxError, ValueError):
+        nodes = ast.walk(ast.parse("".join(linecache.getlines(file))))
+        calls = (one for one in nodes if isinstance(one, ast.Call))
+        return {(one.end_lineno, one.end_col_offset): len(one.args) for one in calls}
+    return {}
 
 
 @functools.cache
@@ -175,25 +270,21 @@ def _line_of_local_format(code: CodeType) -> int | None:
     if not is_stdlib(code.co_filename):
         for spec, step in pairwise(dis.get_instructions(code)):
             is_spec = spec.opname == "LOAD_CONST" and step.opname.startswith("FORMAT_")
-            if is_spec and str(spec.argval).endswith("n") and step.positions:
+            if is_spec and _LOCAL_FORMAT.fullmatch(str(spec.argval)) and step.positions:
                 return step.positions.lineno
     return None
 
 
-def _unseeded(frame: FrameType) -> str | None:
-    is_seed = frame.f_code is random.Random.seed.__code__
-    return "random.Random() without a seed" if is_seed and frame.f_locals["a"] is None else None
-
-
 def apply_watched(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
-) -> Iterator[tuple[str, str]]:
-    """Apply a log; yield each thing that the machine looked at, and the line that did."""
+) -> Iterator[tuple[dict[str, str], set[str]]]:
+    """Apply a log; yield the detector's `found` and `traffic`."""
     detector = NondeterminismDetector(directory)
     with detector:  # also watches the threads that `start` begins
         driver = subject.open(directory)
     detector.found.clear()
+    detector.traffic.clear()
     for chunk in chunks:
         with detector:
             driver.apply(chunk)
-    yield from detector.found.items()
+    yield detector.found, detector.traffic
