@@ -50,15 +50,17 @@ def named_machine(name: str, section: StateMachineSection) -> MachineSource:
     return backend_source(name, section.options if name == section.backend else {})
 
 
-def backend_source(name: str, table: Any = None) -> MachineSource:
+def backend_source(name: str, table: Any = None, *, is_thorough: bool = False) -> MachineSource:
     """Return the checked state machine of a backend, with options from a table.
+
+    See `check_machine` for `is_thorough`.
 
     Raises:
         PluginError, ConfigError: see `NodeBuilder.build`.
     """
     backend, options, survives = _configured(name, table)
-
-    return _checked(MachineSource(name, lambda path: backend.create(path, options), survives))
+    source = MachineSource(name, lambda path: backend.create(path, options), survives)
+    return _checked(source, is_thorough)
 
 
 def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
@@ -76,8 +78,10 @@ def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
     return backend, options, survives
 
 
-def _checked(source: MachineSource) -> MachineSource:
-    shares_state, empty_len = check_machine(source.name, source.create, source.survives)
+def _checked(source: MachineSource, is_thorough: bool = False) -> MachineSource:
+    shares_state, empty_len = check_machine(
+        source.name, source.create, source.survives, is_thorough=is_thorough
+    )
     destroys = destroy_method(source.sample()) is not None
     return attrs.evolve(source, destroys=destroys, shares_state=shares_state, empty_len=empty_len)
 

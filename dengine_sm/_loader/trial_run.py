@@ -38,6 +38,7 @@ from dengine_sm.errors import NotRunningError
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._identity import create_identity
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
+from dengine_sm.storage._scenarios import scenarios, short_history
 from dengine_sm.storage.engine import (
     Engine,
     SharedReader,
@@ -63,7 +64,11 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 def check_machine(
-    name: str, create: Callable[[Path], StateMachine], survives: Survives
+    name: str,
+    create: Callable[[Path], StateMachine],
+    survives: Survives,
+    *,
+    is_thorough: bool = False,
 ) -> tuple[bool, int | None]:
     """Check a state machine in temporary directories, and destroy the states that it made there.
 
@@ -71,6 +76,8 @@ def check_machine(
         name: the name that the error shows.
         create: constructs a machine on a directory.
         survives: what the machine's state is declared to survive.
+        is_thorough: whether an engine must pass the scenarios too. A node starts with one that
+            does not, as earlier releases do, and runs them only to explain a refusal.
 
     Returns:
         Whether two of its machines share their state, and the `len()` of a new one if it is known.
@@ -90,10 +97,16 @@ def check_machine(
         if not (root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES):
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
             return False, None
-        if _engine_to_check(machine):
-            findings = _EngineRun(create, survives, Path(root, "engine"), machine).check()
+        has_engine = bool(_engine_to_check(machine))
+        causes = _ScenarioRun(create, survives, Path(root, "scenarios"), machine)
+        if has_engine:
+            engine_run = _EngineRun(create, survives, Path(root, "engine"), machine)
+            findings = (is_thorough and causes.check()) or engine_run.check()
         run = _MachineRun(create, survives, Path(root, "machine"), machine)
-        findings = findings or run.check()
+        if not findings:
+            findings = run.check()
+            if findings and has_engine and not (is_thorough or run.hangs):
+                findings = causes.check() or findings  # the machine would speak of its own rows
     refuse("state machine", name, findings)
     return run.shares_state, run.empty_len
 
@@ -119,6 +132,7 @@ class _Run:
         self, create: Callable[[Path], StateMachine], survives: Survives, root: Path, sample: object
     ) -> None:
         self.findings: list[str] = []
+        self.hangs = False
         self.step = "starting"
         self._steps = 0
         self._when = ""
@@ -142,6 +156,7 @@ class _Run:
             if not thread.is_alive():
                 return self.findings
             if progress == self._progress():
+                self.hangs = True
                 with current_frames() as tops:
                     calls = [*walk_stack(tops[thread.ident])] if thread.ident in tops else []
                 place = running_at(reversed(calls)) or self._place()
@@ -171,7 +186,8 @@ class _Run:
         problem = f"{type(error).__name__}: {error}"
         if isinstance(error, MismatchError):
             problem = "expected {1}, observed {2}".format(*error.args)
-        self.findings.append(f"{self.step}: {problem}{raised_at(error) or self._place()}")
+        place = raised_at(error) or self._place()
+        self.findings.append(f"{self.step}: {problem.removesuffix(place)}{place}")
 
     def _begin(self, step: str) -> None:
         self.step = step + self._when
@@ -198,16 +214,12 @@ class _EngineRun(_Run):
 
     def _run(self) -> None:
         self._wrong: set[str] = set()
-        self._written: list[bytes] = []
         try:
             if engine := self._open_empty("first"):
                 self._exercise(engine)
                 self._open_empty("second")
         finally:
-            self._when = ""
-            self._close_all()
-            if self._written and not self._destroys:
-                self._delete_rows()
+            self._leave("first")
 
     def _open(self, name: str) -> ModelledEngine:
         engine = ModelledEngine(
@@ -235,12 +247,15 @@ class _EngineRun(_Run):
         for engine in self._engines:
             engine.abandon()  # `_exercise` reports what `close` raises
 
-    def _delete_rows(self) -> None:
-        """Leave no test rows on a server, even if the engine cannot destroy its state."""
-        step, engines = self.step, [*self._engines]  # a failure is reported after this
-        with suppress(Exception), catchable():
-            self._open("first").write(dict.fromkeys(self._written))
+    def _leave(self, name: str) -> None:
+        """Close all, and leave no test rows on a server, even without `destroy_state`."""
+        self._when = ""
         self._close_all()
+        step, engines = self.step, [*self._engines]  # a failure is reported after this
+        if engines and engines[0].written and not self._destroys:
+            with suppress(Exception), catchable():
+                self._open(name).write(dict.fromkeys(engines[0].written))
+            self._close_all()
         self.step, self._engines = step, engines
 
     def _exercise(self, engine: ModelledEngine) -> None:
@@ -251,7 +266,6 @@ class _EngineRun(_Run):
         rows[longest] = b"value of the longest key"
         rows |= {b"n%d" % number: b"%d" % number for number in range(1100)}
         changes = {b"a": b"changed", b"b": None, b"c": b"new"}
-        self._written = [*rows, *changes]
         self._when = " (declare a limit for keys as max_key_bytes)"
         engine.write(rows)
         self._compare(engine, "")
@@ -313,6 +327,33 @@ class _EngineRun(_Run):
             except Exception as exc:
                 self._wrong.add(compare.__qualname__)
                 self._report(exc)
+
+
+class _ScenarioRun(_EngineRun):
+    """Reports the first scenario that an engine fails, with its history."""
+
+    def _run(self) -> None:
+        for number, (_, scenario) in enumerate(scenarios(self._survives is not Survives.NOTHING)):
+            self._calls: list[str] = []
+            self._engines = []
+            try:
+                with catchable():
+                    if engine := self._open_empty(str(number)):
+                        self._when, self._calls = "", self._calls[:1]
+                        scenario(engine)
+                        engine.close()
+            except Exception as exc:
+                self._report(exc)
+                self.findings[-1] += "\n      ".join(
+                    ["\n    history:", *short_history(self._calls)]
+                )
+            self._leave(str(number))
+            if self.findings:
+                return
+
+    def _begin(self, step: str) -> None:
+        super()._begin(step)
+        self._calls.append(step)
 
 
 def _indices(results: Any) -> list[int]:

@@ -78,8 +78,8 @@ def check(
 ) -> None:
     """Try a backend in a temporary directory, or check a log or backup target without connecting.
 
-    Prints everything that is wrong with it; exit code 3 if anything is.
-    A node does the same before it starts; `conformance` looks much closer.
+    Prints what is wrong with it; exit code 3 if anything is.
+    A node does most of this before it starts; `conformance` looks much closer.
     """
     from dengine_sm.conformance._log_store.subject import check_url_options, installed_log
 
@@ -93,7 +93,7 @@ def check(
             kind, name = "backup", without_secrets(backup, backup)
             check_url(backup)
         elif log is None:
-            backend_source(name, parse_options(options))
+            backend_source(name, parse_options(options), is_thorough=True)
         else:
             installed_log(name, options)
             check_url_options(name)

@@ -8,17 +8,19 @@ from __future__ import annotations
 import inspect
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from itertools import islice, zip_longest
 from typing import Any
 
 from dengine_sm._base.library_errors import catchable
+from dengine_sm._base.source_lines import defined_at
 from dengine_sm.storage.engine import Engine, SharedReader, View
 
 Changes = Mapping[bytes, bytes | None]
 
 MOST_KEYS = 1024
 """A machine passes at most this many keys to `get_many`."""
+_MOST_SHOWN = 5
 _PART = (bytes, type(None))
 
 
@@ -26,19 +28,37 @@ class MismatchError(Exception):
     """Ends a check. The arguments are what it looked at, what it expected, and what it observed."""
 
 
-def expect_rows(read: str, expected: Iterable[Any], rows: Iterable[Any]) -> None:
-    """Raise `MismatchError` unless a read returned the expected rows, and nothing but `bytes`."""
+def expect_rows(read: str, expected: Iterable[Any], rows: Iterable[Any], view: View) -> None:
+    """Raise `MismatchError` unless a view's scan gave the expected rows, and only `bytes`."""
     for one, row in zip_longest(expected, rows):
-        _expect_row(read, one, row, is_strict=True)
+        if _differs(one, row, is_strict=True):
+            raise _mismatch(read, one, row, view, "scan")
 
 
-def _expect_row(read: str, expected: Any, row: Any, is_strict: bool) -> None:
+def _differs(expected: Any, row: Any, is_strict: bool) -> bool:
     """Compare a row or a single value."""
     if isinstance(expected, tuple) and row:  # a database driver may have its own class for rows
         row = tuple(row)
     parts = row if isinstance(row, tuple) else (row,)
-    if expected != row or (is_strict and not all(isinstance(one, _PART) for one in parts)):
-        raise MismatchError(read, brief(expected), brief(row))
+    return expected != row or (is_strict and not all(isinstance(one, _PART) for one in parts))
+
+
+def _mismatch(read: str, expected: Any, row: Any, owner: object, method: str) -> MismatchError:
+    one, other = (
+        "no more rows" if value is None and method == "scan" else brief(value)
+        for value in (expected, row)
+    )
+    return MismatchError(read, one, other + defined_at(owner, method))
+
+
+def _shown(rows: Changes) -> str:
+    """Return the argument of a write; of a large one, its beginning and its size."""
+    pairs = [f"{brief(key)}: {brief(value)}" for key, value in islice(rows.items(), _MOST_SHOWN)]
+    if len(rows) <= _MOST_SHOWN:
+        return f"{{{', '.join(pairs)}}}"
+    deletes, longest = [*rows.values()].count(None), max(map(len, rows))
+    size = f"{len(rows) - deletes} puts, {deletes} deletes, keys of up to {longest} bytes"
+    return f"{{{pairs[0]}, {pairs[1]}, ...}}: {size}"
 
 
 def brief(value: object) -> str:
@@ -69,6 +89,8 @@ class ModelledEngine:
     ) -> None:
         self.engine = create()
         self.rows: dict[bytes, bytes] = {}
+        self.written: set[bytes] = set()
+        """The keys of all writes, also of those that failed."""
         self.note = note
         self.rows_compared = 0
         """Rises during a read, so that a watchdog can tell a slow engine from one that hangs."""
@@ -90,7 +112,8 @@ class ModelledEngine:
         """Compare the rows or values of a read."""
         for one, row in zip_longest(expected, rows):
             self.rows_compared += 1
-            _expect_row(read, one, row, self._is_strict)
+            if _differs(one, row, self._is_strict):
+                raise _mismatch(read, one, row, *self.called)
 
     def open(self) -> None:
         """Open the engine."""
@@ -122,11 +145,11 @@ class ModelledEngine:
     def write(self, rows: Changes) -> None:
         """Write to the engine, and then to the model."""
         deleted = [key for key, value in rows.items() if value is None]
-        counts = f"{len(rows) - len(deleted)} puts, {len(deleted)} deletes"
-        longest, given = max(map(len, rows), default=0), dict(rows)
-        self.method(self.engine, "write", f"{counts}, keys of up to {longest} bytes")(given)
+        self.written.update(rows)
+        self.method(self.engine, "write", _shown(rows))(given := dict(rows))
         if self._is_strict and given != rows:  # a machine goes on to use them
-            raise MismatchError("the argument of Engine.write()", "unchanged", "changed")
+            observed = f"changed{defined_at(*self.called)}"
+            raise MismatchError("the argument of Engine.write()", "unchanged", observed)
         self.rows.update(rows)  # type: ignore[arg-type]  # None is removed below
         for key in deleted:
             del self.rows[key]
@@ -138,6 +161,11 @@ class ModelledEngine:
     def view(self, reader: SharedReader | None = None) -> ModelledView:
         """Pin the present state, through the engine or through a shared reader."""
         view = ModelledView(self, self.method(self.engine if reader is None else reader, "view")())
+        if not hasattr(view.view, "scan"):
+            observed = brief(view.view) + defined_at(*self.called)
+            raise MismatchError(
+                "the result of view()", "an object with get, scan and close", observed
+            )
         self._unclosed[view] = view.view
         return view
 
@@ -148,9 +176,12 @@ class ModelledEngine:
 
     def get_many(self, keys: Sequence[bytes]) -> None:
         """Compare rows that are read together."""
-        values = self.method(self.engine, "get_many", f"{len(keys)} keys")([*keys])
-        if self._is_strict and len(values) != len(keys):
-            raise MismatchError("length of Engine.get_many()", str(len(keys)), str(len(values)))
+        is_few = len(keys) <= _MOST_SHOWN
+        shown = f"[{', '.join(map(brief, keys))}]" if is_few else f"{len(keys)} keys"
+        values = self.method(self.engine, "get_many", shown)([*keys])
+        if len(values := values if self._is_strict else [*values]) != len(keys):
+            observed = f"{len(values)}{defined_at(*self.called)}"
+            raise MismatchError("length of Engine.get_many()", f"{len(keys)} values", observed)
         expected = [(key, self.rows.get(key)) for key in keys]
         self.expect("a row of Engine.get_many()", expected, zip(keys, values, strict=True))
 
@@ -158,7 +189,7 @@ class ModelledEngine:
         """Read some keys in every way, and scan all rows."""
         self.get(keys)
         self.get_many(keys[:MOST_KEYS])
-        with closing(self.view()) as view:
+        with self.view() as view:
             view.get(keys)
             view.scan()
 
@@ -170,6 +201,13 @@ class ModelledView:
         self.view = view
         self._engine = engine
         self._rows, self._keys = dict(engine.rows), sorted(engine.rows)
+
+    def __enter__(self) -> ModelledView:
+        return self
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type is None:  # otherwise `abandon` closes it, and the failed call stays the last
+            self.close()
 
     def between(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]]:
         """Return the rows that a scan must yield."""
@@ -186,7 +224,9 @@ class ModelledView:
         expected = iter(self.between(b"", None))
         rows = iter(self._engine.method(self.view, "scan", "b'', None")(b"", None))
         read = "a row of a continued scan"
-        return lambda count: expect_rows(read, islice(expected, count), islice(rows, count))
+        return lambda count: expect_rows(
+            read, islice(expected, count), islice(rows, count), self.view
+        )
 
     def get(self, keys: Sequence[bytes]) -> None:
         """Compare single rows."""

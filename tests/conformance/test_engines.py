@@ -77,10 +77,11 @@ def test_a_finding_shows_the_write_before_many_reads_and_the_read_that_fails(tri
         engine.get(keys)
 
     (finding,) = trial.findings.values()
-    assert (finding.expected, finding.observed) == ("b'modelled'", "b'stored'")
+    place = f"{engines.__file__}:{engines.DictEngine.get.__code__.co_firstlineno}"
+    assert (finding.expected, finding.observed) == ("b'modelled'", f"b'stored' ({place})")
     assert finding.history == (
         "DictEngine.open()",
-        "DictEngine.write(1 puts, 0 deletes, keys of up to 2 bytes)",
+        "DictEngine.write({b'70': b'stored'})",
         "DictEngine.get(b'70')",
     )
 

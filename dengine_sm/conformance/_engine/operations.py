@@ -7,14 +7,17 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 from random import Random
 
+from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._harness.findings import require
 from dengine_sm.conformance._harness.observers import in_threads, stumbling
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
+from dengine_sm.storage._scenarios import Scenario, scenarios, short_history
 from dengine_sm.storage.engine import Engine, SharedReader, View
 
 _ALIKE = (
@@ -36,13 +39,35 @@ _READERS = 32
 """The most threads in the default executor of a node's event loop."""
 
 
-def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) -> None:
-    """Call a function with an open, empty engine, if the machine has one."""
+def run_scenarios(trial: Trial) -> str | None:
+    """Try the short scenarios on the machine's engine; return the clause of the first finding."""
     if trial.has_engine:
-        with trial.case() as case:
-            engine = case.open_engine()
-            run(trial, engine)
+        for clause, scenario in scenarios(trial.subject.is_durable):
+            if _fails(trial, scenario, short_history):
+                return clause
+    return None
+
+
+def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) -> None:
+    """Call a function with an open, empty engine, unless there is none or the check has failed."""
+    if trial.has_engine and not trial.findings:
+        _fails(trial, partial(run, trial), list)
+
+
+def _fails(trial: Trial, run: Scenario, shorten: Callable[[list[str]], list[str]]) -> bool:
+    with trial.case() as case:
+        engine = case.open_engine()
+        try:
+            run(engine)
             engine.close()
+        except Exception as exc:
+            case.history = shorten(case.history)
+            if isinstance(exc, MismatchError):
+                raise
+            place = raised_at(exc) or defined_at(*engine.called)
+            call = case.history[-1].partition("(")[0]
+            case.add(f"{call} fails", "no exception", f"{type(exc).__name__}: {exc}{place}")
+    return bool(case.findings)
 
 
 def numbered(rng: Random, count: int, value_bytes: int = 8) -> dict[bytes, bytes]:
@@ -127,7 +152,9 @@ def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
         while not has_ended.wait(0.0005):
             with closing(engine.engine.view()) as view:
                 is_whole = [*map(view.get, ends)] in whole
-            require("a view during a large write", is_whole, "all or none", "a part")
+            if not is_whole:
+                observed = f"a part{defined_at(engine.engine, 'write')}"
+                raise MismatchError("a view during a large write", "all or none", observed)
 
     with in_threads(watch):
         engine.write(rows)
@@ -150,7 +177,7 @@ def edges(trial: Trial, engine: ModelledEngine) -> None:
     changes = {key: values[at % len(values)] if at % 2 else None for at, key in enumerate(keys)}
     engine.write(changes | {b"never written": None})
     _compare_twice(trial, engine, keys)
-    with closing(engine.view()) as view:
+    with engine.view() as view:
         for key in rng.sample(keys, trial.if_fast(len(keys))):
             view.scan(key, key + b"\0")
             view.scan(key + b"\0", key + b"\xff")
@@ -172,7 +199,7 @@ def ranges(trial: Trial, engine: ModelledEngine) -> None:
     keys = [b"p%03d" % number + tail for number in range(600) for tail in tails]
     engine.write({key: rng.randbytes(4) for key in [*keys, *_ALIKE]})
     engine.write(dict.fromkeys(keys[2500:3700]))
-    with closing(engine.view()) as view:
+    with engine.view() as view:
         for start in keys[: len(tails)]:
             view.scan(start, None)
         for _ in range(trial.if_fast(trial.effort(60, 400, 4000))):
@@ -217,7 +244,7 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
         view.close()
         engine.write(_random_changes(rng, keys, 50))
     # A node's limited scan ends early, and its thread may hold the closed view during a write.
-    with closing(engine.view()) as view:
+    with engine.view() as view:
         compare_next = view.begin_scan()
         compare_next(1)
         engine.note("View.scan(left unfinished; its iterator outlives the view)")
@@ -236,7 +263,7 @@ def other_threads(trial: Trial, engine: ModelledEngine) -> None:
         with closing(engine.engine.view()) as view:
             with suppress(threading.BrokenBarrierError):
                 barrier.wait(1)  # a pool of connections may make the others wait
-            expect_rows("a row of View.scan()", sorted(rows.items()), view.scan(b"", None))
+            expect_rows("a row of View.scan()", sorted(rows.items()), view.scan(b"", None), view)
 
     with ThreadPoolExecutor(1) as other:
         other.submit(engine.write, rows).result()
@@ -265,7 +292,7 @@ def generation_of(view: View, count: int, what: str) -> int:
     rows = [*view.scan(b"", None)]
     number = int(rows[0][1]) if rows else 0
     whole = generation(number, count).items() if number else ()
-    expect_rows(f"a row of {what}", [row for row in whole if row[1] is not None], rows)
+    expect_rows(f"a row of {what}", [row for row in whole if row[1] is not None], rows, view)
     return number
 
 
@@ -293,7 +320,9 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
                 value = raw.get(key)
                 if value is None or value < latest:
                     what = "Engine.get() during a write"
-                    raise MismatchError(what, f"{latest!r} or later", repr(value))
+                    raise MismatchError(
+                        what, f"{latest!r} or later", repr(value) + defined_at(raw, "get")
+                    )
                 latest = value
 
     engine.write(generation(1, count))

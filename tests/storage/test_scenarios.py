@@ -1,0 +1,100 @@
+"""The first finding for an engine names the wrong call, its history and the author's line."""
+
+import re
+from contextlib import closing
+
+import pytest
+from conformance.engines import DictEngine, DictView, OnDisk, subject_of
+from support.cli import cli
+
+from dengine_sm import PluginError
+from dengine_sm._loader.trial_run import check_machine
+from dengine_sm.conformance._engine.operations import run_scenarios
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.kv import key_value_backend
+
+
+class Strict(DictEngine):
+    def write(self, rows):
+        self.deleted = [self.rows[key] for key in rows if rows[key] is None]
+        super().write(rows)
+
+
+class Cursor(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            return super().scan(min(start, max(self.rows, default=b"")), stop)
+
+
+class Unique(DictEngine):
+    def write(self, rows):
+        keys = {value: key for key, value in (self.rows | rows).items() if value is not None}
+        self.rows = {key: value for value, key in keys.items()}
+
+
+class OnePage(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            return [*super().scan(start, stop)][:2000]
+
+
+class NoView(DictEngine):
+    def view(self):
+        super().view()
+
+
+def check(engine, **options):
+    check_machine("mine", subject_of(engine).create, engine.survives, **options)
+
+
+def place(method, offset=0):
+    return f"({method.__code__.co_filename}:{method.__code__.co_firstlineno + offset})"
+
+
+@pytest.mark.parametrize(
+    ("engine", "clause", "call", "line"),
+    [
+        (Strict, "APPLY-4", "Strict.write({b'absent': None})", place(Strict.write, 1)),
+        (Cursor, "READ-2", "View.scan(b'g', None)", place(Cursor.View.scan)),
+        (Unique, "APPLY-4", "Unique.get(b'a')", place(Unique.get)),
+        (OnePage, "READ-2", "View.scan(b'', None)", place(OnePage.View.scan)),
+        (NoView, "APPLY-4", "NoView.view()", place(NoView.view)),
+    ],
+    ids=["absent key", "after the last key", "equal values", "long scan", "no view"],
+)
+def test_the_loader_and_the_kit_name_the_cause(tmp_path, engine, clause, call, line):
+    with pytest.raises(PluginError) as raised:
+        check(engine, is_thorough=True)
+    with closing(Trial(subject_of(engine), "quick", tmp_path)) as trial:
+        assert run_scenarios(trial) == clause
+
+    (text,), (finding,) = raised.value.findings, trial.findings.values()
+    assert re.fullmatch(f"{re.escape(call)}.* {re.escape(line)}", text.splitlines()[0])
+    assert finding.observed.endswith(line)
+    assert finding.history[-1] == call
+    assert len(finding.history) < 8
+
+
+def test_a_sound_engine_passes():
+    check(OnDisk, is_thorough=True)
+
+
+def test_a_node_starts_with_an_engine_that_only_the_command_refuses(monkeypatch):
+    backend = key_value_backend("mine", Strict, survives=Strict.survives)
+    monkeypatch.setattr("dengine_sm._loader.load.find", lambda *_: backend)
+
+    check(Strict)
+
+    assert "KeyError: b'absent'" in cli("check", "mine", code=3).stderr
+
+
+def test_a_node_explains_a_failure_of_the_machine_by_its_engine():
+    with pytest.raises(PluginError) as raised:
+        check(Cursor)
+
+    assert [line.strip() for line in raised.value.findings[0].splitlines()[2:]] == [
+        "Cursor.open()",
+        "Cursor.write({b'd': b'4', b'b': b'2', b'f': b'6'})",
+        "Cursor.view()",
+        "View.scan(b'g', None)",
+    ]
