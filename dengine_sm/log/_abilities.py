@@ -49,6 +49,7 @@ class LogAbilities:
         self.stored_retention = _find(log, _optional.SupportsStoredRetention)
         self._divergence = _find(log, _optional.SupportsDivergence)
         self.snapshot_count = _find(log, _optional.SupportsSnapshotCount)
+        self.snapshot_age = _find(shared, _optional.SupportsSnapshotAge)
         self.skipped_marks = _find(log, _optional.SupportsSkippedMarks)
         self.roll_call = _find(log, _optional.SupportsRollCall)
 

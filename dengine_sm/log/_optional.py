@@ -157,6 +157,13 @@ class SupportsSnapshotCount(Protocol):
         """Return the live nodes that have told of fewer snapshots after an index."""
 
 
+class SupportsSnapshotAge(Protocol):
+    """A shared log that knows when any of its nodes has last published a snapshot."""
+
+    async def published_age_s(self) -> float:
+        """Return for how long nodes have run since then; infinite if none has published one."""
+
+
 class SupportsRollCall(Protocol):
     """A shared log that can find out whether a node of an earlier release follows it."""
 

@@ -75,6 +75,13 @@ class SnapshotExchange:
                 await self._appender.store("state", pack_retention(own, retention))
             await client.manifest.commit(uploaded)
 
+    async def age_s(self) -> float:
+        """Return the elapsed time since the newest snapshot, even if its upload has not ended."""
+        positions = [one.position for one in await self._client.manifest.published()]
+        positions += [one.position for one in self._follower.decoder.marks.values() if one.told]
+        newest_ms = max((one.elapsed_ms for one in positions), default=-math.inf)
+        return (self._client.clock.elapsed_ms() - newest_ms) / 1000
+
     async def fetch(self, newer_than: LogId, directory: Path) -> SnapshotMetadata | None:
         """Download the newest published snapshot."""
         manifest = self._client.manifest

@@ -373,6 +373,10 @@ class SharedLog:
         published = await self._manifest.published()
         return published[0].metadata if published else None
 
+    async def published_age_s(self) -> float:
+        """Return for how long nodes have run since one has last published a snapshot."""
+        return await self._snapshots.age_s()
+
     async def other_nodes(self) -> set[str]:
         """Ask which other nodes are live."""
         return {one.name for one in await self._client.members()} - {self.node_name}

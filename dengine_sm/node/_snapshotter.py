@@ -2,7 +2,8 @@
 
 A custom machine's commands may be short and yet slow, so a snapshot is also due by the time that
 a replay would take. Such an *interim* snapshot is no part of the history: it stays on this host,
-and the next snapshot replaces it.
+and the next snapshot replaces it. A shared log without a retention gets one at most every five
+minutes, for the hosts that start without data.
 
 The snapshot that a custom machine takes at a clean stop is no reason to purge. Without a retention,
 up to 16 snapshots stay after it, within `min_log_bytes`, and an embedded log below 1 MiB stays
@@ -61,6 +62,8 @@ _REPLAY_S = 5.0
 """A snapshot is due when a replay would take longer than this,"""
 _WORK_PER_COST = 4
 """and longer than so many snapshots with their trials."""
+_PUBLISH_S = 300.0
+"""Work publishes no snapshot sooner after another: etcd keeps each one until it compacts."""
 _STEPS = 3
 """A snapshot and its trial are a `save`, a `load` and another `save`."""
 _HANDOVER_REPLAY_S = 1.0
@@ -116,6 +119,8 @@ class Snapshotter:
         self._source, self._applier = source, applier
         self._saved_work_s = self._work_at_mark_s = 0.0
         """`Applier.work_s` at the newest snapshot, and at the newest mark."""
+        self._marked_s = time.monotonic()
+        """When the newest mark was read, for a log that does not know the age of its snapshot."""
         self._cost_s = 0.0
         """How long the last snapshot has taken; an estimate before the first."""
         self._installed: LogId | None = None
@@ -124,6 +129,8 @@ class Snapshotter:
         self._is_last = False
         self.previous_index = 0
         """Where the snapshot before the newest ended."""
+        self._previous_regular_index = 0
+        """The same without interim ones; a shared log counts its bytes only from a mark."""
         self._log = log = abilities.log
         self._abilities = abilities
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
@@ -146,6 +153,10 @@ class Snapshotter:
     def newest_regular(self) -> PublishedSnapshot | None:
         """The newest snapshot that is no interim one."""
         return self._before_interim or self.newest
+
+    @property
+    def _regular_index(self) -> int:
+        return one.metadata.last_included.index if (one := self.newest_regular) else 0
 
     @property
     def size_bytes(self) -> int:
@@ -199,12 +210,19 @@ class Snapshotter:
                 await self.take(is_alone=takes_turns)
             elif not self._is_due_by_work():
                 return
-            elif self._shared is None or self.retention() != HistorySection():
-                # Published ones count for the retention, and frequent ones would displace it.
-                await self.take_here(is_interim=True)
-            else:  # for a host that starts without data, too
+            elif await self._may_publish_for_work():
                 await self._announce_extra()
                 await self.take(is_alone=takes_turns)
+            else:
+                await self.take_here(is_interim=True)
+
+    async def _may_publish_for_work(self) -> bool:
+        # Published ones count for the retention, and frequent ones would displace it.
+        if self._shared is None or self.retention() != HistorySection():
+            return False
+        if (log := self._abilities.snapshot_age) is not None:
+            return await log.published_age_s() >= _PUBLISH_S
+        return time.monotonic() - self._marked_s >= _PUBLISH_S
 
     async def _adopt_published(self) -> None:
         """Download the snapshot that another host has taken in place of this one."""
@@ -217,6 +235,7 @@ class Snapshotter:
                 return
             async with self._manager.building:  # a rebuild downloads into the same directory
                 await fetch_snapshot(self._shared, self._store, self._source)
+            self._previous_regular_index = self._regular_index
             self.previous_index, self._before_interim = self.index, None
             await in_thread(self.open)
             self._saved_work_s = max(self._saved_work_s, self._work_at_mark_s)
@@ -318,8 +337,7 @@ class Snapshotter:
         if self.index + 1 < self._log.first_index and not self._log.is_shared:
             return True  # snapshots were lost: only the state has what came before the log
         due_bytes = min(max(self._min_log_bytes, self.size_bytes), self._log.max_bytes / 3)
-        index = one.metadata.last_included.index if (one := self.newest_regular) else 0
-        return self._log.bytes_since(index) > due_bytes or self._is_due_by_age()
+        return self._log.bytes_since(self._regular_index) > due_bytes or self._is_due_by_age()
 
     def _is_due_by_work(self) -> bool:
         return self._replay_s() > max(_REPLAY_S, _WORK_PER_COST * self._cost_s)
@@ -419,7 +437,7 @@ class Snapshotter:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
         index, log = self._manager.applied.index, self._abilities.duties
-        self._work_at_mark_s = self._applier.work_s
+        self._work_at_mark_s, self._marked_s = self._applier.work_s, time.monotonic()
         is_optional = log is not None and log.is_mark_optional(index)
         is_optional = is_optional or (self.is_visitor and self._manager.versions is not None)
         if (is_optional and not waiting) or self._writing.locked() or self._obstacle():
@@ -509,7 +527,7 @@ class Snapshotter:
                     checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()
-                self.previous_index = self.index
+                self.previous_index, self._previous_regular_index = self.index, self._regular_index
                 taken = await self._publish(directory, metadata, sessions, length)
                 self._saved_work_s, self._cost_s = work_s, time.perf_counter() - began_s
                 await self._use(taken, is_interim=is_interim)
@@ -575,7 +593,8 @@ class Snapshotter:
             with storage_errors(self._store.directory, "read"):
                 count = self.kept_count(self._starts(listed), is_extra=is_interim)
         oldest = listed[count - 1] if count <= len(listed) else None
-        if oldest and (index := await in_thread(self._store.keep, LEAST, oldest)):
+        index = await in_thread(self._store.keep, LEAST, oldest) if oldest else 0
+        if index and not (is_interim and self._log.is_shared):
             await self._log.purge(self.purgeable(index))
         self._manager.forget_answers(self.previous_index)
 
@@ -600,7 +619,7 @@ class Snapshotter:
     def _count_at_stop(self, times_ms: Sequence[int]) -> int:
         """Count as `kept_count` does at a stop; the newest stretch of the log stands for each."""
         room_bytes = min(self._min_log_bytes, self._log.max_bytes / 8)
-        each_bytes = self.size_bytes + self._log.bytes_since(self.previous_index) + 1
+        each_bytes = self.size_bytes + self._log.bytes_since(self._previous_regular_index) + 1
         return min(int(room_bytes // each_bytes), len(times_ms) + 1, _KEPT_AT_STOP)
 
     def _count_within_retention(self, times_ms: Sequence[int]) -> int:

@@ -227,6 +227,39 @@ async def test_under_a_retention_hosts_keep_their_interim_snapshots_local(start,
     assert sorted(applied_by(machine)) == ["a", "b"]
 
 
+@pytest.mark.parametrize("is_compared", [False, True])
+async def test_work_publishes_once_in_five_minutes_whichever_host_does_it(
+    start, machine, is_compared
+):
+    machine.has_reproducible_snapshots = is_compared
+    first = await start("a", machine)
+    for _ in range(2):
+        await settled(first, await work(first))
+    await crash(first)
+    second = await start("b", machine)
+    clock = core_of(second).clock
+
+    for passed_s, expected in (200, [1]), (300, [4, 1]):
+        index = (await second.propose(b"add 1")).index
+        clock.observe(0, clock.elapsed_ms() + passed_s * 1000)
+        core_of(second).applier.work_s += FOR_EVER_S
+        await settled(second, index)
+        assert await published(second) == expected
+
+
+async def test_a_local_snapshot_keeps_the_history_of_stops_and_a_stop_publishes_it(start, machine):
+    for _ in range(3):
+        node = await start("a", machine)
+        await node.propose(b"add 1")
+        await node.stop()
+    node, visitor = await start("a", machine), await start("visitor", machine, is_visitor=True)
+
+    await settled(node, await work(node))
+    assert await published(visitor) == [3, 2, 1]
+    await node.stop()
+    assert await published(visitor) == [4, 3, 2, 1]
+
+
 # Periodic snapshots of several hosts
 
 
