@@ -398,7 +398,11 @@ class PendingTask:
     """A task that has not succeeded yet."""
 
     id: str
-    """A UUID, the same in every attempt: pass it on as an idempotency key."""
+    """A UUID, the same in every attempt.
+
+    It is not safe as an idempotency key: a command that runs again after a restore schedules a task
+    with another id. Use business data, such as the customer and the billing month.
+    """
     name: str
     failures: int
     """How many attempts have failed."""

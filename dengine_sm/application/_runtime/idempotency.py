@@ -22,7 +22,11 @@ _SWEPT_KEYS = 250
 
 
 class IdempotencyKeyReused(Rejected):
-    """An idempotency key was used for another command, or with other arguments; nothing ran."""
+    """An idempotency key was used for another command, or with other arguments; nothing ran.
+
+    A retry across a purge raises it too, although the first call may have committed. So test
+    `outcome_known` before you handle it like any other `Rejected`.
+    """
 
     @property
     def outcome_known(self) -> bool:
