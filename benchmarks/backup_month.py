@@ -3,6 +3,22 @@
 python -m benchmarks.backup_month [--days 3] [--scratch DIR]
 
 A real node ships to a bucket in memory. The backup's clock is manual, so a day takes minutes.
+
+Each write replaces one of 2,000 rows of 100 bytes, and the backup has its default interval. The
+bucket counts requests as S3 does. Each takes 30 ms, plus its size at 20 MB/s. The restores run
+`dengine-sm restore` in the same process, and wait for these times. Each figure is measured once.
+
+The manual's figures for a month follow from three kinds of objects:
+
+- A day adds 20 MiB, which is five full ranges of the log. Up to 32 days are stored, because history
+  expires with a snapshot: 160 objects.
+- The node takes a snapshot about every 20 hours, of two objects each: 80 objects.
+- At most 105 objects do not depend on the age: the uploads of a minute and a half, ranges that are
+  not full yet, and the backup's metadata.
+
+A listing of so few objects is one request, so the cost of an upload does not grow. The newest state
+needs only the last kind, one snapshot, and the ranges after it. Larger commits add one object for
+each 4 MiB.
 """
 
 from __future__ import annotations
