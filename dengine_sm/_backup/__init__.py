@@ -9,10 +9,10 @@ describes the handover.
 
 While commits arrive, each round makes one upload and two reads. About once a minute, the node lists
 the backup, and merges the uploads into objects of up to 4 MiB. It deletes an object only after it
-has uploaded and read back another that covers it. It merges only its own timeline (`Branch`), and
+has uploaded and read back another that covers it. It merges only its own branch, and
 only while it runs, so up to about a hundred uploads stay unmerged when another directory takes
 over. If every process lives for less than a minute, nothing is merged. A start with `auto_restore`
-stays quick, because the node uploads a snapshot after 32 takeovers, or when earlier timelines have
+stays quick, because the node uploads a snapshot after 32 takeovers, or when earlier branches have
 more than 90 log objects after the newest snapshot.
 
 The same check looks for every object that the newest state needs, without reading it. If one has

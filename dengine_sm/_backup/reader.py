@@ -8,7 +8,7 @@ on a restore:
 - For an earlier range, or the snapshot that the history begins with, it warns, and leaves out the
   history before the next snapshot. It fails if `--since` asks for that history.
 - For a later snapshot, it warns, and restores everything from the log.
-- For the record of a timeline, it reads the copy in another object.
+- For the record of a branch, it reads the copy in another object.
 """
 
 from __future__ import annotations

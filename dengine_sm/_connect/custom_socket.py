@@ -66,22 +66,22 @@ def _as_sent(error: BaseException) -> ClientError:
 
 
 def send_envelopes(socket: CommandClient, envelopes: Sequence[bytes]) -> Outcomes:
-    """Make one attempt to commit envelopes in the hosting process; this blocks."""
+    """Make one attempt to commit envelopes in the primary worker; this blocks."""
     if len(request := encode([*map(bytes, envelopes)])) > MOST_BYTES:
-        text = f"a command has {len(request)} bytes: the hosting process takes {MOST_BYTES}"
+        text = f"a command has {len(request)} bytes: the primary worker takes {MOST_BYTES}"
         return [ClientError(text, code="UNAVAILABLE", is_lasting=True)] * len(envelopes)
     try:
         answer = socket.send(request)
     except ProposalOutcomeUnknown as exc:
         return [exc] * len(envelopes)
     if answer is None:
-        refusal = ClientError("the hosting process does not take commands", code="UNAVAILABLE")
+        refusal = ClientError("the primary worker does not take commands", code="UNAVAILABLE")
         return [refusal] * len(envelopes)
     return [_unpacked(item, not answer.succeeded) for item in decode(answer.value or b"")]
 
 
 def send_query(socket: CommandClient, query: bytes) -> bytes | QueryError | None:
-    """Ask the hosting process; this blocks. None stands for any other error."""
+    """Ask the primary worker; this blocks. None stands for any other error."""
     with suppress(ProposalOutcomeUnknown):
         if (result := socket.send(query, is_query=True)) is not None:
             value = result.value or b""

@@ -179,7 +179,7 @@ class ElectionLoop:
             hosting.met = None
             hosting.report(Happened.HOST_LOST)
             hosting.peers.disconnect(writer)
-        hosting.obstacle = "the host has stopped, and no process has taken over"
+        hosting.obstacle = "the primary worker has stopped, and no process has taken over"
         return True
 
     def _meet(self, host: CodeFingerprint, writer: asyncio.StreamWriter) -> None:
@@ -207,7 +207,7 @@ class ElectionLoop:
                 hosting.report(Happened.HOST_ANSWERS)
             hosting.notify()
         else:
-            hosting.obstacle = "the host runs older code, and has not stepped down"
+            hosting.obstacle = "the primary worker runs older code, and has not stepped down"
         if action is Action.CHALLENGE:
             if machine.deploys_at_start and self._replaces_declared(host):
                 warn_of_replacing()  # a `Machine` has a record of its service, and warns by that

@@ -288,7 +288,7 @@ def _unconfigured(node: NodeSection) -> NodeConfig:
 def _configured(config: NodeConfig) -> Directory:
     if config.server.quota_bytes:
         raise ConfigError(
-            "server.quota_bytes: connect cannot limit the calls of the hosting process; remove "
+            "server.quota_bytes: connect cannot limit the calls of the primary worker; remove "
             "the setting, or use 'dengine-sm run' and connect to its address"
         )
     config = with_task_switch(located(config))

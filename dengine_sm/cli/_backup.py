@@ -118,7 +118,7 @@ _branch_option = click.option(
     "--branch",
     type=click.IntRange(min=1),
     metavar="NUMBER",
-    help="Read this timeline (branch) of a continuous backup in place of the current one.",
+    help="Read this branch of a continuous backup in place of the current one.",
 )
 
 
@@ -142,7 +142,7 @@ def verify(target: Target, branch: int | None, machine: str | None, as_json: boo
     """Check every byte of a backup (- for standard input), or of a stopped node's data directory.
 
     Of a continuous backup, it reads every object that a restore would, and says up to which
-    position and time they reach. Given the state machine's code, it also installs each snapshot in
+    log index and time they reach. Given the state machine's code, it also installs each snapshot in
     a temporary directory. Changes nothing. Exit code 4 if something is missing, damaged, of an
     unknown format, or does not install.
 
@@ -151,7 +151,7 @@ def verify(target: Target, branch: int | None, machine: str | None, as_json: boo
     directory can be missing the end of the log.
 
     It cannot tell that a backup's writer has stopped, or that an older copy has replaced the
-    backup. To notice that, compare its last position with `shipped_index` in the node's status. A
+    backup. To notice that, compare its last log index with `shipped_index` in the node's status. A
     damaged object stays until it expires; a new target gives you an intact backup at once.
     """
     from dengine_sm._admin.verify import verify_directory

@@ -57,7 +57,7 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
 
     TMPDIR needs room for three times a backup, and the directory of FILE for twice the file. Memory
     is bounded, except that a key-value store's log after the snapshot is replayed in memory. It
-    refuses a custom state machine, and a position at which a conversion is running; `dump
+    refuses a custom state machine, and a log index at which a conversion is running; `dump
     --machine` reads the latter.
     """
     from dengine_sm.cli._sql import write_database

@@ -101,7 +101,7 @@ def history(
 ) -> None:
     """List the commits in the retained history, oldest first; needs the role root.
 
-    It needs no application code, and masks secrets. To undo a commit, use the position before it.
+    It needs no application code, and masks secrets. To undo a commit, use the log index before it.
 
     --since and --until include both ends. The column ROWS counts the items and single values that
     differ after the commit. --field takes the stored name of a field, and shows up to 20 changes of

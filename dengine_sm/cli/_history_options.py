@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 def moment_option(name: str, help_text: str) -> Callable[[Any], Any]:
     """Add an option whose value is a `Moment`."""
-    forms = "A position, or a time such as '2030-01-31 14:05' or '10m ago'."
+    forms = "A log index, or a time such as '2030-01-31 14:05' or '10m ago'."
     return click.option(name, type=moment, metavar="MOMENT", help=f"{help_text} {forms}")
 
 

@@ -122,10 +122,10 @@ _TIMERS = f"""List the timers, with those of periodic commands.
 
 Prints the id, state, due time, call, schedule, number of failures and last error of each. The
 state is pending, failed, parked, or waiting for code. {_LISTS}"""
-_RETRY_TASKS = """Attempt failing, failed or parked tasks now.
+_RETRY_TASKS = """Attempt failing, failed or quarantined tasks now.
 
 The count of failures stays, so a task at its limit gets one more attempt."""
-_RETRY_TIMERS = """Run failed or parked timers now.
+_RETRY_TIMERS = """Run failed or quarantined timers now.
 
 --failed skips the timers that the code cannot run, says why, and then exits with code 1.
 `timers list --json` has the same reason in `cannot_retry`."""

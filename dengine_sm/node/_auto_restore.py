@@ -7,7 +7,7 @@ taken its backup over; it then fails until it is emptied. Of several workers on 
 restores it, and the others wait.
 
 The restore reads the newest snapshot and the log after it. Earlier history stays in the backup.
-Each takeover uses two timeline numbers, of which the first stays empty; see `Takeover`.
+Each takeover uses two branch numbers, of which the first stays empty; see `Takeover`.
 
 Before it asks for the backup, the new instance checks its server's port and certificates, and
 starts a node on a copy of the data. So a damaged backup, an unreadable state or a bad deploy leaves

@@ -40,12 +40,11 @@ BANNED_WORDS = {
     r"park(s|ed|ing)?": "quarantined",
     r"upkeep": "maintenance",
     r"bare instances?": "in-memory instance",
-    # The glossary gives the terms of the code in parentheses.
-    r"(?<!in )(?<!\()doubts?": "warning",
+    r"(?<!in )doubts?": "warning",
     r"visitor nodes?": "temporary node",
-    r"(?<!\()hosting process(es)?": "primary worker",
+    r"hosting process(es)?": "primary worker",
     r"shipments?": "upload",
-    r"(?<!\()twins?": "reference replica",
+    r"twins?": "reference replica",
     r"d706cf8|6286cdb|1602308|601bf51|117e0d6|f783c63|637d940": "its name in docs/compatibility.md",
 }
 PUBLIC_MODULES = [

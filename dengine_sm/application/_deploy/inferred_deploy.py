@@ -63,7 +63,7 @@ class InferredDeploy:
         if self._deploys_on is None or self._deploys_on(event):
             return not self._yields_to_peers()
         if is_needed:
-            text = "the host has only read so far, and hands the node over to other code"
+            text = "the primary worker has only read so far, and hands the node over to other code"
             raise NotRunningError(text)
         return False
 

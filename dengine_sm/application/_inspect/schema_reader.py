@@ -200,7 +200,7 @@ class StoredField:
                 raise ConfigError(
                     f"{self.name}: at this position, values of version {version} are still being "
                     f"converted to version {self.version}, which needs the application's code; "
-                    "choose a moment before the deploy or after the conversion, or dump --machine"
+                    "choose a point before the deploy or after the conversion, or dump --machine"
                 )
             yield key, shape, data
 

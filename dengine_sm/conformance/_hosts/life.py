@@ -144,7 +144,7 @@ class Life:
         """Give the commands of `puts` to a node, and to the twin once they are acknowledged."""
         observed = await host.ask("write", [*commands.values()])
         expected = await self.twin.ask("write", [self._in_doubt.pop(key) for key in commands])
-        expect("the results of commands, beside the twin's", expected, observed)
+        expect("the results of commands, beside the reference replica's", expected, observed)
 
     async def compare(self, host: Host, what: str) -> None:
         """Expect the twin's state on a node."""
@@ -154,7 +154,7 @@ class Life:
         expected = await self.twin.ask("state")
         for key in sorted({*expected, *observed}):
             one, other = (f"{key!r}: {state.get(key, 'missing')}" for state in (expected, observed))
-            expect(f"the state of {what}, beside the twin's", one, other)
+            expect(f"the state of {what}, beside the reference replica's", one, other)
 
     async def sweep(
         self, scenario: Callable[[Disturbed], Awaitable[None]], fault: str, is_costly: bool

@@ -31,7 +31,7 @@ class NeedsCodeError(ConfigError):
 
 _OLD_CALLS = (
     "this part of the history has the calls of release 6286cdb, which need the application's "
-    "code; choose a later moment, or use 'dengine-sm restore --until'"
+    "code; choose a later point in time, or use 'dengine-sm restore --until'"
 )
 
 

@@ -1,4 +1,4 @@
-"""The caller's side of `feed.py`: read barriers, entries and rows from the hosting process."""
+"""The caller's side of `feed.py`: read barriers, entries and rows from the primary worker."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class HostLink:
     """Tracks how far a connection's queries must see; any thread may use it.
 
     Args:
-        hosting: knows whether there is a hosting process, which may be this one.
+        hosting: knows whether there is a primary worker, which may be this one.
         timeout_s: for a request, including the wait for a takeover.
     """
 
@@ -46,7 +46,7 @@ class HostLink:
         return CommandClient(str(self._hosting.directory.feed_socket), self._timeout_s)
 
     def close(self) -> None:
-        """Disconnect; requests that wait for a hosting process fail."""
+        """Disconnect; requests that wait for a primary worker fail."""
         self.give_up()
         self._client.close()
         self._watching.close()
@@ -83,7 +83,7 @@ class HostLink:
         with self._lock:
             blocks = self._ask(Request.ENTRIES, index, time.monotonic())
         if blocks is None:
-            raise PurgedError(f"the hosting process does not have the entries after {index}")
+            raise PurgedError(f"the primary worker does not have the entries after {index}")
         return [
             EntryBlock(at, term, [*map(tuple, times)], data) for at, term, times, data in blocks
         ]
@@ -92,7 +92,7 @@ class HostLink:
         """Yield all rows of one state of the node.
 
         Raises:
-            TooLargeError, PurgedError: they exceed the size, or the hosting process has stopped.
+            TooLargeError, PurgedError: they exceed the size, or the primary worker has stopped.
         """
         with closing(self._new_client()) as client:
             _, _, parts = self._send(client, Request.ROWS, max_bytes, time.monotonic())
@@ -102,7 +102,7 @@ class HostLink:
                 try:  # only once, because the copy belongs to one connection
                     yield decode(_exchange(client, Request.PART, 0, self._timeout_s)[2])
                 except (ProposalOutcomeUnknown, NotLocalError) as exc:
-                    raise PurgedError("the hosting process has stopped") from exc
+                    raise PurgedError("the primary worker has stopped") from exc
 
     def wait_for_change(self) -> None:
         """Return soon after an entry that follows the previous call, or earlier; for one thread."""
@@ -122,10 +122,10 @@ class HostLink:
         return value
 
     def _send(self, client: CommandClient, kind: Request, number: float, began_s: float) -> Any:
-        """Repeat a request until a hosting process answers it.
+        """Repeat a request until a primary worker answers it.
 
         Raises:
-            NotLocalError: the hosting process has no feed, or this one has failed to start a node.
+            NotLocalError: the primary worker has no feed, or this one has failed to start a node.
             ClientError: the time is over, or the connection was closed.
         """
         hosting, reason, code = self._hosting, "", "DEADLINE_EXCEEDED"
@@ -160,7 +160,7 @@ def _exchange(client: CommandClient, kind: Request, number: float, timeout_s: fl
 
 
 class HostTail:
-    """Follows the log through the hosting process, as a `Tail` does through files.
+    """Follows the log through the primary worker, as a `Tail` does through files.
 
     Args:
         link: says how far to read.

@@ -73,7 +73,7 @@ _WARNED_SHARE, _CLEARED_SHARE = 0.75, 0.7
 """These differ, so that a state whose size wavers does not warn again and again."""
 _REMEDY = (
     "To keep queries local, move the state to disk: install dengine-sm-sqlite, and pass "
-    'backend="sqlite" to connect in every process that may host'
+    'backend="sqlite" to connect in every worker'
 )
 _ATTEMPTS = 3
 """The host, or the state that it uses, may change during a query."""
@@ -220,7 +220,7 @@ class LocalReader:
                 raise NotLocalError
             if attempts and isinstance(error, _UNREADABLE):
                 return
-            logger.debug("%s: queries go to the host: %s", self._directory.path, error)
+            logger.debug("%s: queries go to the primary worker: %s", self._directory.path, error)
             if is_final:
                 self._warn("has outgrown", "Its queries now run")
             retry_s = math.inf if is_final else time.monotonic() + _RETRY_S
@@ -234,7 +234,7 @@ class LocalReader:
         with self._lock:
             if attempts <= 0 or isinstance(error, CorruptionError | RevokedError):
                 path = self._directory.path
-                logger.info("%s: the read-only connection loads a replica: %s", path, error)
+                logger.info("%s: the read-only connection loads a read cache: %s", path, error)
                 self._may_share = False
             if self._source is source:
                 self.release()
@@ -309,8 +309,8 @@ class LocalReader:
     def _warn(self, extent: str, effect: str) -> None:
         """Warn in the log and in the node's status; the lock is held."""
         text = (
-            f"the state {extent} the {REPLICA_BYTES / (1 << 20):.3g} MiB of this worker's replica. "
-            f"{effect} in the hosting process: more slowly, and without the caller's context "
+            f"the state {extent} the {REPLICA_BYTES / (1 << 20):.3g} MiB of the read cache. "
+            f"{effect} in the primary worker: more slowly, and without the caller's context "
             f"variables. {_REMEDY}"
         )
         self._is_warned = True
@@ -353,7 +353,7 @@ class LocalReader:
                 shared.close()
 
     def stop_waiting(self) -> None:
-        """Make the queries fail that need the hosting process; this does not block."""
+        """Make the queries fail that need the primary worker; this does not block."""
         if self._link is not None:
             self._link.give_up()
 

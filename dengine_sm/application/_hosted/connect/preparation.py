@@ -128,7 +128,7 @@ class Preparation:
         except Exception as exc:  # the node then starts without it, and names any lasting cause
             if self._head_start is None:
                 is_usual = isinstance(exc, NotLocalError | ClientError)
-                text = "%s: the deploy is checked only after the takeover: %r"
+                text = "%s: the deploy is checked only after the failover: %r"
                 logger.log(logging.INFO if is_usual else logging.WARNING, text, directory.path, exc)
         finally:
             note.clear()

@@ -63,7 +63,7 @@ def open_readonly(
         shared = open_shared_rows(path, config, is_readonly=True)
     except Exception as exc:  # also of a plugin's import; the replica reports what matters
         raise_interruption(exc)
-        logger.debug("%s: the read-only connection loads a replica: %s", path, exc)
+        logger.debug("%s: the read-only connection loads a read cache: %s", path, exc)
         return None
     if shared is None:
         return None
