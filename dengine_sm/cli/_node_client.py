@@ -140,7 +140,7 @@ def _ssl_context(
 
 
 def node_options(
-    use: Use, *earlier: str, may_override: bool = False, timeout_help: str = ""
+    use: Use, *earlier: str, may_override: bool = False, timeout_help: str = "", takes: str = ""
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add `--target`, `--timeout` and TLS; the command gets the argument `ask`, an `Ask`.
 
@@ -149,11 +149,13 @@ def node_options(
         earlier: see `target_option`.
         may_override: see `target_option`.
         timeout_help: for a command that treats the default of `--timeout` in its own way.
+        takes: the locations that the help names, if they are fewer than `use` allows.
     """
+    takes = takes or _TARGETS[use]
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @target_option(
-            f"The data: {_TARGETS[use]}, or HOST:PORT. Of several servers, the first that answers.",
+            f"The data: {takes}, or HOST:PORT. Of several servers, the first that answers.",
             *earlier,
             default="127.0.0.1:9081",
             has_variable=True,

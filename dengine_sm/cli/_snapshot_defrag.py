@@ -22,7 +22,7 @@ def snapshot(ask: Ask, as_json: bool) -> None:
 
 
 @command("dengine-sm defrag --timeout 10m")
-@node_options(Use.WRITE)
+@node_options(Use.WRITE, takes="a data directory, its .toml file")
 @json_option
 def defrag(ask: Ask, as_json: bool) -> None:
     """Give unused disk space back.
