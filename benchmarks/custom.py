@@ -6,6 +6,9 @@
 The machine is a dict, and a command sets one of its keys to 100 bytes. Every node has a process of
 its own. PySyncObj writes a journal, but does not sync it; a trial before each row selects its best
 settings. Needs the `bench` extra, and `etcd` on PATH for the three hosts.
+
+The trial has five settings for batching and polling, and a round lasts 1 s. With 1,000 callers,
+ours are tasks, and PySyncObj's are calls with a callback.
 """
 
 from __future__ import annotations

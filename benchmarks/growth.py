@@ -5,6 +5,14 @@
 Each size is filled once, and each part works on a copy. Jobs run at every size, each time in a new
 process; indexes are built at the last size. Needs Linux and the `sqlite` plugin; `url` and
 `url-index` need PostgreSQL's plugin and programs, and the `bench` extra.
+
+The time of a `dengine-sm` command includes starting Python. The URL is that of PostgreSQL, and the
+host has neither a node nor a cache directory; the log holds a snapshot, and later commits of 10,000
+rows. On `sqlite`, a service keeps inserting orders. A failover lasts from the kill of that service
+until another worker's command has committed.
+
+The build lasts from the new worker's `connect` until its first command has used the index, so it
+includes loading the state.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@
 All connections pass through a proxy on loopback that delays their bytes. Each of 24 threads stores
 one order of `orm.py` at a time. A host is a process with a cache of its own, and the ORM also runs
 in three processes. Needs the `bench` extra, and PostgreSQL's programs.
+
+The ORM has a connection for each thread. Each of our appends carries the calls of one host's eight
+threads, and takes a round trip and the time to evaluate and apply them. The ORM needs three round
+trips for each write, but all its writes overlap. The appends of a single host average twelve calls.
 """
 
 from __future__ import annotations

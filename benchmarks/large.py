@@ -3,6 +3,9 @@
     python -m benchmarks.large [--keys 300000] [--backends file lmdb] [--scratch DIR]
 
 Each step runs in a new process; the files are in the page cache. Needs Linux.
+
+The apply rate is of 100,000 entries in chunks of 100, and then of 10,000 one at a time. Each rate
+includes a final flush.
 """
 
 from __future__ import annotations

@@ -2,8 +2,12 @@
 
     python -m benchmarks.services [--workers 1 3] [--bookings 1000] [--scratch DIR]
 
-Both run under uvicorn, sync each commit, and write a receipt after it. A round ends with its last
-receipt. Needs the `dev` and `bench` extras, the PostgreSQL plugin and the server's programs.
+Both run under uvicorn, sync each commit, and write a receipt after it.
+Needs the `dev` and `bench` extras, the PostgreSQL plugin and the server's programs.
+
+A booking stores an idempotency key, a ticket with two indexes and an outbox entry in one synced
+commit; its receipt is then written to a file. In each round, 100 clients make 1,000 bookings, and
+the round ends with the last receipt.
 """
 
 from __future__ import annotations

@@ -749,7 +749,14 @@ class BaseStateMachine:
     has_fast_get: bool = False
     """Whether `get` never waits, so that the node may call it on its event loop."""
     has_key_value_commands: bool | None = None
-    """Whether it executes the commands of `dengine_sm.kv`; with None, a server finds that out."""
+    """Whether it executes the commands of `dengine_sm.kv`; with None, a server finds that out.
+
+    With False, the server refuses them before they reach the log. With None, it tries a put, a
+    delete and a malformed command on a new machine in a temporary directory, when the first such
+    command arrives. A machine that rejects all three may still accept other keys, so the command is
+    logged and applied, and its rejection becomes the error `UNIMPLEMENTED`. A machine that was
+    given to its node as an instance cannot be tried, and gets every command.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
