@@ -309,9 +309,9 @@ class LocalReader:
     def _warn(self, extent: str, effect: str) -> None:
         """Warn in the log and in the node's status; the lock is held."""
         text = (
-            f"the state {extent} the {REPLICA_BYTES / (1 << 20):.3g} MiB of the read cache. "
-            f"{effect} in the primary worker: more slowly, and without the caller's context "
-            f"variables. {_REMEDY}"
+            f"the state {extent} the {REPLICA_BYTES / (1 << 20):.3g} MiB of this worker's read "
+            f"cache (replica). {effect} in the primary worker: more slowly, and without the "
+            f"caller's context variables. {_REMEDY}"
         )
         self._is_warned = True
         if not self.is_closed:
