@@ -19,13 +19,20 @@ from typing import Any
 import pytest
 from support.variants import checks
 
-from dengine_sm import BaseStateMachine, CorruptionError, Entry, LogId, StateMachine
+from dengine_sm import (
+    BaseStateMachine,
+    CorruptionError,
+    Entry,
+    LogId,
+    SnapshotMetadata,
+    StateMachine,
+)
 
 ROOT = Path(__file__).parents[2]
 PLUGIN = ROOT / "examples/dengine-sm-documents"
 MODULE = PLUGIN / "dengine_sm_documents.py"
 PAGE = (ROOT / "docs/plugins/twenty-methods.md").read_text()
-_, *EXCERPTS, UNIT_TEST = re.findall(r"^```py\n(.*?)^```", PAGE, re.S | re.M)
+_, *EXCERPTS = re.findall(r"^```py\n(.*?)^```", PAGE, re.S | re.M)
 METHODS = {
     name: method
     for name, method in vars(StateMachine).items()
@@ -92,17 +99,39 @@ def test_the_page_shows_the_entry_point() -> None:
     assert entry_point in (PLUGIN / "pyproject.toml").read_text()
 
 
-def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
-    names = runpy.run_path(str(MODULE)) | {"asyncio": asyncio}
-    exec(UNIT_TEST, names)
+def test_documents_survive_a_restart_and_a_snapshot(tmp_path: Path) -> None:
+    names = runpy.run_path(str(MODULE))
+    encode, new_store = names["encode"], names["DocumentStore"]
+    create = encode({"op": "put", "id": "ann", "document": {"city": "Oslo"}, "if_version": 0})
+    merge = encode({"op": "merge", "id": "ann", "document": {"age": 36}})
+    chunk = [
+        Entry(index=index, term=1, time_ms=0, elapsed_ms=0, data=data)
+        for index, data in enumerate([create, merge, create], start=1)
+    ]
+    store, replica = new_store(tmp_path / "store"), new_store(tmp_path / "replica")
+    snapshot = tmp_path / "snapshot"
+    snapshot.mkdir()
 
-    names["test_documents_survive_a_restart_and_a_snapshot"](tmp_path)
+    store.start()
+    results = asyncio.run(store.apply_chunk(chunk))
+    store.stop()
+    store.start()
+    last = store.last_applied()
+    checksum = asyncio.run(store.generate_snapshot_data(snapshot, last))
+    replica.start()
+    asyncio.run(replica.apply_snapshot_from_file(SnapshotMetadata(last, checksum), snapshot))
+
+    assert [result.succeeded for result in results] == [True, True, False]
+    for machine in (store, replica):
+        assert machine.last_applied() == LogId(term=1, index=3)
+        assert machine.get(b"ann") == b'{"document":{"age":36,"city":"Oslo"},"version":2}'
+        machine.stop()
 
 
-def test_the_table_lists_the_methods_that_the_base_class_does_not_supply() -> None:
+def test_the_example_writes_the_methods_that_the_base_class_does_not_supply() -> None:
     expected = [name for name in METHODS if not hasattr(BaseStateMachine, name)]
 
-    observed = re.findall(r"^\| `(\w+)\(.*?\)` \|", PAGE, re.M)
+    observed = re.findall(r"^    (?:async )?def ([a-z]\w+)\(", PAGE.partition("## Run it")[0], re.M)
 
     assert (len(METHODS), len(expected)) == (20, 8)
     assert sorted(expected) == sorted(observed)
