@@ -107,6 +107,7 @@ class BlockingBase(BaseConnection):
         ends. Calls may nest, a fork inherits none of them, and `sandbox` ends them all. Watches end
         when the process begins or stops serving.
 
+        It waits beyond `timeout_s` while this or another worker loads or saves the state.
         When it returns, the deploy is in effect, with its unique indexes. On a shared log, a new
         version or a dropped field takes effect later, once the older nodes have stopped.
 

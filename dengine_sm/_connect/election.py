@@ -13,7 +13,8 @@ infer from the commands and queries of other processes is frozen, as in `inferre
 - When an older worker takes over, its schedules return, unless a newer live process declares the
   stored ones. Only a newer process edits a schedule that a live process declares.
 - A call of `serve()` takes the node over once, so that its start deploys, unless the host has
-  deployed the same code in that way, or has a higher version or a subclass.
+  deployed the same code in that way, or has a higher version or a subclass. In a rollback that
+  gives way, only the first worker does so.
 - A client never claims the node, that is, never asks to host it.
 - A host that is not the service leaves the node to a process that is, or that can become it.
 - A host whose code would answer other processes wrongly gives way to them.
@@ -124,6 +125,8 @@ class HostMet:
     code: CodeFingerprint
     must_deploy: bool = False
     """Whether a call of `serve()` in this process waits for its deploy."""
+    gave_way_ns: int = 0
+    """When the last live worker began to serve that has this process's code, and gives way."""
 
 
 @attrs.frozen
@@ -201,6 +204,12 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             is_news = other is not None and (known is None or other.is_edit_of(known))
             return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
 
+        case HostMet(host, True, gave_way_ns) if gave_way_ns > host.loaded_ns and (
+            own.code.is_edit_of(host)
+        ):
+            # That worker has deployed this code, and a start here would give way too.
+            code = attrs.evolve(own.code, gives_way=GivesWay.OUTDATED)
+            return decide(attrs.evolve(own, code=code), others, HostMet(host))
         case HostMet(host, must_deploy):
             if must_deploy and own.code.is_edit_of(host):  # that may have started since the call
                 own = attrs.evolve(own, code=own.code.served())

@@ -6,6 +6,9 @@ to take the lock when that connection ends.
 Only the lock keeps two nodes apart. The messages decide who tries first, so a lost one costs time
 and never data: if older code wins the lock, the newer process meets it and asks again.
 
+`serve()` and `open()` outlast their timeout while a worker starts or stops its node. If that start
+fails or is killed, the next worker makes its own, and so serves or meets the cause itself.
+
 A stopping host of a custom machine leaves its last snapshot to waiting workers with the same code,
 which replay the log. If that would take longer than a `save` and than 1 s, it first takes an
 interim snapshot. If no worker locks the directory within 3 s, it starts again and takes the
@@ -46,7 +49,9 @@ _RETRY_MS, _TURN_MS = 50, 250
 _PAUSES_MS = {Action.COMPETE: 0, Action.DEFER: 500, Action.DEFER_LONGER: 1000}
 _AFTER_FAILURE_MS = _CHECK_SOCKETS_MS = 1000
 _HANDOVER_MS = 3000
-"""How long a worker may take to lock the directory, once a host has left its snapshot to it."""
+"""How long a worker may take to lock the directory, once a host has left it."""
+_OWN_TRY_MS = 1000
+"""The end of the wait for another host, in which a process tries the lock itself."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -66,7 +71,7 @@ class ElectionLoop:
         self._must_save = False
         """Whether this process has left its last snapshot to workers, and none has taken over."""
         self._defers_until_ms = hosting.clock.boot_ms() + _HANDOVER_MS
-        """Until then, or until it meets a host, it lets workers of a lower version host first."""
+        """Until then, or until it meets a host, it lets certain workers host first."""
         self._attempt: asyncio.Task[None] | None = None
         """The current attempt, which lasts for as long as this process hosts or stands by."""
         self._due_ms = -math.inf
@@ -90,6 +95,7 @@ class ElectionLoop:
                     await self._attempt
             finally:
                 self.hosting.end_preparation()
+                self.hosting.gave_way.clear()
                 self.hosting.membership.leave()
 
     def close(self) -> None:
@@ -132,13 +138,24 @@ class ElectionLoop:
         except Exception as exc:
             if isinstance(exc, StorageLockedError) or self.failures.excuse(exc):
                 hosting.obstacle = str(exc)
+                if hosting.expects_host_until_ms == math.inf:  # its own start has failed
+                    hosting.expects_host_until_ms = -math.inf
                 awaits_restore = hosting.awaits_restore or self._is_being_restored()
             else:
                 pause_ms = self._fail(exc)
         hosting.awaits_restore = awaits_restore
+        self._plan_wait()
         hosting.has_looked.set()
         self._attempt = None
         self._schedule(pause_ms)
+
+    def _plan_wait(self) -> None:
+        """Go on expecting a host if a worker has the directory, or has just left it."""
+        hosting = self.hosting
+        if hosting.own.is_client:
+            return
+        if hosting.expects_host_until_ms == math.inf or hosting.holder.is_shown():
+            hosting.expects_host_until_ms = hosting.clock.boot_ms() + _HANDOVER_MS
 
     def _is_being_restored(self) -> bool:
         """Tell whether the lock's holder restores a backup, and so may wait for a handover."""
@@ -153,6 +170,7 @@ class ElectionLoop:
             logger.error("%s: cannot host the node: %s", hosting.directory.path, error)
         hosting.end_preparation()
         hosting.report(Failed(error))
+        hosting.expects_host_until_ms = -math.inf
         if is_lasting := self.failures.is_lasting(error):
             self.failures.gave_up_ms = hosting.clock.boot_ms()
         hosting.notify()
@@ -175,6 +193,8 @@ class ElectionLoop:
                 # The successor's code decides whether this process lets it try the lock first.
                 while successor := await receive(reader):
                     hosting.report(SuccessorAnnounced(successor))
+                    if not hosting.own.is_client:  # the host may take long to save its state
+                        hosting.expects_host_until_ms = math.inf
         finally:
             hosting.met = None
             hosting.report(Happened.HOST_LOST)
@@ -197,11 +217,13 @@ class ElectionLoop:
         self._processes.keeps_node_until_ms = -math.inf
         hosting.unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
         self._is_outdated = machine.deploys_at_start and host.version > machine.version
-        hosting.met, action = host, hosting.report(HostMet(host, self._is_undeployed))
+        met = HostMet(host, True, hosting.gave_way_ns()) if self._is_undeployed else HostMet(host)
+        hosting.met, action = host, hosting.report(met)
         if action is not Action.CHALLENGE:
             hosting.end_preparation()
         if action is Action.FOLLOW:
             self._is_undeployed = False
+            hosting.note_deploy()
             hosting.offer_retention()
             if hosting.forwards_queries:  # a watch, or a query under way, moves here unasked
                 hosting.report(Happened.HOST_ANSWERS)
@@ -259,6 +281,7 @@ class ElectionLoop:
         )
         if is_new and hosting.membership.has_lower_version():
             hosting.obstacle = "a process with a lower version has yet to save its state"
+            self._expect_deferred_to()
             return False
         self.failures.gave_up_ms = None
         if not hosting.own.may_host:
@@ -267,7 +290,30 @@ class ElectionLoop:
                 "had the storage open. Close the connection before forking"
             )
             return False
-        return not (hosting.preparation and hosting.preparation.is_worth_waiting_for())
+        if hosting.preparation and hosting.preparation.is_worth_waiting_for():
+            return False
+        return not (hosting.own.code.is_served and self._awaits_other_worker())
+
+    def _awaits_other_worker(self) -> bool:
+        """Tell whether another worker has the directory, or would get it back after a start."""
+        hosting = self.hosting
+        if hosting.holder.is_shown():  # first, because its start may end by giving way
+            hosting.obstacle = "another worker is starting or stopping the node"
+            return True
+        if hosting.own.code.gives_way or not (
+            hosting.gave_way_ns() and hosting.have_other_schema()
+        ):
+            return False
+        hosting.obstacle = "a worker of the withdrawn release has not taken over yet"
+        self._expect_deferred_to()
+        return hosting.clock.boot_ms() < hosting.expects_host_until_ms - _OWN_TRY_MS
+
+    def _expect_deferred_to(self) -> None:
+        """Keep `serve()` from timing out while this process lets another host first."""
+        hosting = self.hosting
+        hosting.expects_host_until_ms = max(
+            hosting.expects_host_until_ms, self._defers_until_ms + _OWN_TRY_MS
+        )
 
     async def _host(self) -> bool:
         """Return when the node has stopped; False if this process must not start it."""
@@ -275,8 +321,11 @@ class ElectionLoop:
             return False
         hosting = self.hosting
         async with AsyncExitStack() as stack:
+            stack.callback(hosting.holder.clear)
             node = await self._runner.start(stack, self._waiting_workers)
             self._is_undeployed = False
+            if not self._is_closing:  # such a start deploys nothing
+                hosting.note_deploy()
             if not hosting.leave.is_set():
                 hosting.node, self.failures.cache_faults = node, 0
                 self._schedule(_CHECK_SOCKETS_MS)

@@ -7,13 +7,10 @@ host answers with its own. The host passes the answer on to all standbys, and st
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-
-import attrs
 
 from dengine_sm._connect.command_socket import MOST_BYTES
 from dengine_sm._connect.fingerprint import CodeFingerprint
@@ -82,14 +79,11 @@ class Peers:
 
 def send(writer: asyncio.StreamWriter, code: CodeFingerprint) -> None:
     """Send one message."""
-    writer.write(json.dumps(attrs.asdict(code)).encode() + b"\n")
+    writer.write(code.to_json().encode() + b"\n")
 
 
 async def receive(reader: asyncio.StreamReader) -> CodeFingerprint | None:
     """Return the next message; None at the end of the connection."""
     with suppress(OSError, ValueError):
-        fields = json.loads(await reader.readline())
-        return CodeFingerprint(
-            **{name: fields[name] for name in attrs.fields_dict(CodeFingerprint) if name in fields}
-        )
+        return CodeFingerprint.from_json(await reader.readline())
     return None

@@ -118,6 +118,7 @@ class NodeRunner:
             keep_history=directory.store_history,
             check_server=lambda: check_server(node),
             known_log=self._known_log,
+            on_locked=hosting.note_lock,
             head_start=self._head_start,
             on_applied=sockets.on_applied,
             waiting_workers=waiting_workers,

@@ -216,6 +216,7 @@ class NodeCore:
 
     async def _open(self) -> None:
         await self._open_directory()
+        self.role.on_locked()
         await self._open_log()
         await self._open_state()
         await self._identify_cluster()

@@ -1,4 +1,4 @@
-"""Lets the processes of a directory put notes into the node's status.
+"""Lets the processes of a directory leave notes for each other, and for the node's status.
 
 A note is a file on which its process holds a lock. So it outlasts a takeover, and ends with that
 process.
@@ -18,6 +18,7 @@ from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 
 _FOLDER, _REPLICA, _CHECK = ".connect", "replica-", "check-"
+_HOLDER, _GAVE_WAY = "holder-", "gave-way-"
 _KEY = "deploy_progress"
 _MOST_READS = 5
 
@@ -29,6 +30,10 @@ class _Note:
         self._data_dir, self._prefix = data_dir, prefix
         self._path = data_dir / _FOLDER / f"{prefix}{os.getpid()}-{os.urandom(4).hex()}"
         self._file: io.FileIO | None = None
+
+    def _make_folder(self) -> None:
+        with suppress(OSError):  # the first node of a directory has not made it yet
+            self._path.parent.mkdir(mode=0o700, exist_ok=True)
 
     def _write(self, text: str) -> None:
         """Replace the note. A full disk must not fail a call, so an error is ignored."""
@@ -75,9 +80,39 @@ class CheckNote(_Note):
         """Replace the progress; None removes it."""
         if progress is None:
             return self.clear()
-        with suppress(OSError):  # the first node of a directory has not made it yet
-            self._path.parent.mkdir(mode=0o700, exist_ok=True)
+        self._make_folder()
         return self._write(json.dumps(progress | {"process": os.getpid()}))
+
+
+class HolderNote(_Note):
+    """Says that a worker has the directory's lock, from its node's start to the end of its stop."""
+
+    def __init__(self, data_dir: Path) -> None:
+        super().__init__(data_dir, _HOLDER)
+
+    def show(self) -> None:
+        """Leave the note. It is empty, so that a full disk takes it."""
+        self._make_folder()
+        self._write("")
+
+    def is_shown(self) -> bool:
+        """Tell whether any live process has such a note."""
+        return bool(_notes(self._data_dir, _HOLDER))
+
+
+class GaveWayNote(_Note):
+    """Says that a worker's code is a rollback, and leaves the node to the withdrawn release."""
+
+    def __init__(self, data_dir: Path) -> None:
+        super().__init__(data_dir, _GAVE_WAY)
+
+    def show(self, code: str) -> None:
+        """Replace the description of the code."""
+        self._write(code)
+
+    def shown(self) -> list[str]:
+        """Return the descriptions of all live processes."""
+        return _notes(self._data_dir, _GAVE_WAY)
 
 
 def replica_warnings(data_dir: Path) -> list[str]:

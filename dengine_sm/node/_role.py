@@ -54,6 +54,8 @@ class Role:
     """Raises if the node's server could not start; is called before a backup is taken over."""
     known_log: str = ""
     """The identity of the shared log that this process has used before."""
+    on_locked: Callable[[], None] = lambda: None
+    """Is called when the node has its directory, before it opens the log."""
     head_start: Callable[[], HeadStart | None] = lambda: None
     """Is asked once the directory is locked."""
     on_applied: Callable[[CommitLog, EntryBlock], None] | None = None

@@ -1,14 +1,11 @@
 """Deploys of a custom machine through `connect`, on the servers of each shared log."""
 
-import sys
 from contextlib import ExitStack, closing
-from pathlib import Path
 
 import pytest
-from support.etcd import run_etcd
-from support.ports import free_port
-from support.postgres import postgres_dsn as postgres_dsn
+from support.logs import LOGS, LogServer
 from support.sums import Hundreds, Sum
+from support.variants import usually
 
 from dengine_sm import DEngineError, connect
 
@@ -26,28 +23,10 @@ class Broken(Hundreds):
         assert self.total < 14, "a bug of the new release"
 
 
-@pytest.fixture(
-    params=[
-        "postgres",
-        *(pytest.param(one, marks=pytest.mark.exhaustive) for one in ("etcd", "nats")),
-    ]
-)
+@pytest.fixture(params=usually(LOGS, "postgres"))
 def url(request, tmp_path):
-    if request.param == "postgres":
-        yield request.getfixturevalue("postgres_dsn")
-    elif request.param == "etcd":
-        with run_etcd(tmp_path / "etcd") as address:
-            yield f"etcd://{address}"
-    else:
-        spawn, port = pytest.importorskip("dengine_sm_nats._local").spawn, free_port()
-        (config := tmp_path / "nats.conf").write_text(
-            f'listen: "127.0.0.1:{port}"\n'
-            f'jetstream {{ store_dir: "{tmp_path}/nats", max_file_store: 32GB }}'
-        )
-        program = Path(sys.executable).with_name("nats-server")
-        with spawn([program, "-c", config], tmp_path / "nats.log") as server:
-            yield f"nats://127.0.0.1:{port}?replicas=1&require_sync=false"
-            server.kill()
+    with LogServer(request.param, tmp_path) as server:
+        yield server.url
 
 
 def test_neither_an_edit_nor_a_failed_upgrade_changes_the_state(url, tmp_path, monkeypatch):

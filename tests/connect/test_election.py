@@ -72,6 +72,9 @@ TABLE = {
         (C(RESTARTED, may_host=False), UNREAD, HostMet(OLD, True), A.FOLLOW, {"host": OLD}),
     "and not after its deploy, or three processes could displace each other for ever":
         (C(RESTARTED.served()), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD}),
+    "a rollback follows once a worker with its code has given way":
+        (C(RESTARTED), UNREAD, HostMet(NEW, True, gave_way_ns=3), A.FOLLOW,
+         {"code": outdated(RESTARTED), "host": NEW, "is_superseded": True}),
     "edited code challenges":
         (C(NEW), UNREAD, HostMet(OLD), A.CHALLENGE, {}),
     "a later version challenges although it was loaded earlier":
@@ -251,3 +254,7 @@ def test_two_processes_never_challenge_each_other():
         return decide(Candidate(one), UNREAD, HostMet(other))[1] is Action.CHALLENGE
 
     assert [(a, b) for a in codes for b in codes if challenges(a, b) and challenges(b, a)] == []
+
+
+def test_a_rollback_challenges_a_host_that_has_begun_since_its_code_gave_way():
+    assert decide(C(RESTARTED), UNREAD, HostMet(NEW, True, gave_way_ns=1))[1] is A.CHALLENGE

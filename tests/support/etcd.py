@@ -25,11 +25,11 @@ METHODS = {
 
 
 @contextmanager
-def run_etcd(directory: Path) -> Iterator[str]:
+def run_etcd(directory: Path, port: int = 0) -> Iterator[str]:
     """Run etcd, and yield its address."""
     if ETCD is None:
         pytest.skip("needs etcd; on Debian: apt-get install etcd-server")
-    client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
+    client, peer = (f"http://127.0.0.1:{one or free_port()}" for one in (port, 0))
     arguments = {
         "data-dir": directory,
         "listen-client-urls": client,

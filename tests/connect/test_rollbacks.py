@@ -1,0 +1,123 @@
+"""How often a rollback starts the node, while the withdrawn release's workers still run."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import pytest
+from connect.hosts import hosting
+from connect.test_serve import Declared
+from support.logs import PLACES, location
+from support.variants import usually
+
+from dengine_sm import Machine, command, connect
+from dengine_sm._connect.host import Hosting
+
+
+class Shop(Machine, strict=True, needs_serve=True):
+    count: int = 0
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+
+class Later(Machine, strict=True, needs_serve=True, data_name="Shop"):
+    count: int = 0
+    returned: int = 0
+
+    @command
+    def add(self) -> int:
+        return -1
+
+
+class Service(ExitStack):
+    def __init__(self, where):
+        super().__init__()
+        self.where, self.starts = where, []
+
+    def start(self, machine, count=1, at_once=1, **options):
+        workers = [connect(machine, self.where, **options) for _ in range(count)]
+        with ThreadPoolExecutor(at_once) as threads:
+            [*threads.map(lambda one: self.enter_context(closing(one)).serve(), workers)]
+        return workers
+
+
+@pytest.fixture
+def service(request, tmp_path, monkeypatch):
+    def counted(hosting, note_lock=Hosting.note_lock):
+        service.starts.append(hosting.machine.cls)
+        note_lock(hosting)
+
+    monkeypatch.setattr(Hosting, "note_lock", counted)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
+    with (
+        location(getattr(request, "param", "directory"), tmp_path) as where,
+        Service(where) as service,
+    ):
+        yield service
+
+
+def deploy_later(service):
+    service.start(Shop)[0].close()
+    withdrawn = service.start(Later, 2)
+    service.starts.clear()
+    return withdrawn
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("service", PLACES, indirect=True)
+def test_only_the_first_worker_takes_the_node(service):
+    withdrawn = deploy_later(service)
+
+    together = service.start(Shop, 3, at_once=3)
+    service.start(Shop)
+    for one in together:
+        one.close()
+    [last] = service.start(Shop)
+
+    assert service.starts == [Shop, Later]
+    assert last.execute(Shop.add) == -1
+    for one in sorted(withdrawn, key=lambda one: bool(hosting(one).node)):
+        one.close()
+    assert last.execute(Shop.add) == 1
+    assert service.starts == [Shop, Later, Shop]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "since", usually(["other settings", "a deploy", "its end"], "other settings")
+)
+def test_a_worker_deploys_unless_a_live_one_has_done_the_same(service, since):
+    class Latest(Later):
+        @command
+        def refund(self) -> None:
+            self.returned += 1
+
+    deploy_later(service)
+    [first] = service.start(Shop)
+    if since == "a deploy":
+        service.start(Latest)
+    elif since == "its end":
+        first.close()
+    service.starts.clear()
+
+    service.start(Shop, **({"run_tasks": False} if since == "other settings" else {}))
+
+    assert Shop in service.starts
+
+
+@pytest.mark.parametrize("service", PLACES, indirect=True)
+def test_the_rollback_of_a_custom_machine_takes_the_node_once(service):
+    class Earlier(Declared):
+        factor = 2
+
+    class Edited(Declared):
+        factor = 3
+
+    service.start(Edited, 2)
+
+    service.start(Earlier, 3, at_once=3)
+    service.start(Earlier)
+
+    assert service.starts.count(Earlier) == 1
