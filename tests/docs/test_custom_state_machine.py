@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.variants import checks
+from support.variants import checks, usually
 
 from dengine_sm import (
     BaseStateMachine,
@@ -157,7 +157,7 @@ def test_the_installed_plugin_passes_the_kit(site: Path, tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["rocksdb", "documents"])
+@pytest.mark.parametrize("backend", usually(["rocksdb", "documents"], "documents"))
 def test_three_nodes_print_what_their_docstring_shows(
     backend: str, site: Path, tmp_path: Path
 ) -> None:
