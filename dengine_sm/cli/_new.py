@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import builtins
+import keyword
 import re
 import shlex
+import sys
 from importlib.resources import files
 from pathlib import Path
 from string import Template
@@ -18,6 +21,20 @@ from dengine_sm.cli._output import print_json
 from dengine_sm.cli._target import json_option
 from dengine_sm.cli._types import UserPath
 from dengine_sm.files import storage_errors
+
+_CLASSES = {
+    "custom": {"Notes": ""},
+    "engine": {"MyEngine": "Engine", "MyView": "View"},
+    "log": {"SqliteStore": "Store"},
+    "backup": {"SqliteTarget": "Target"},
+}
+"""The classes of each template that are named after the project, with their suffixes."""
+_TAKEN = {
+    *("Backend", "Machine", "MachineTests", "Path", "QueryError", "Rejected"),
+    *("SimpleStateMachine", "Workload"),
+    *dir(builtins),
+}
+"""The names that the templates of machines need for something else."""
 
 
 @command(
@@ -58,7 +75,9 @@ def new(
     It can be installed and passes the conformance kit as it is written.
     """
     if not re.fullmatch("[a-z][a-z0-9]*(-[a-z0-9]+)*", name):
-        raise click.UsageError(f"name {name!r}: expected small letters and digits, as in my-shop")
+        raise click.UsageError(
+            f"name {name!r}: expected small letters and digits, a letter first, as in my-shop"
+        )
     if name in installed_entry_points("dengine_sm").names:
         raise click.UsageError(f"name {name!r}: an installed plugin has it")
     if is_engine and kind == "custom":
@@ -74,7 +93,9 @@ def new(
     may_exist = directory is not None and not any(directory.glob("*"))
     directory = directory or Path(distribution)
     module = distribution.replace("-", "_")
-    title = name.title().replace("-", "")
+    if keyword.iskeyword(module) or module in {"dengine_sm", "test", *sys.stdlib_module_names}:
+        module += "_machine"
+    title = _class_name(name, "")
     sources = {"pyproject.toml": "pyproject.toml"}
     if plugin:
         sources |= {f"{module}.py": f"{plugin}.py"}
@@ -92,6 +113,8 @@ def new(
         directory.mkdir(parents=True, exist_ok=may_exist)
         for path, template in sources.items():
             text = (files("dengine_sm.cli") / f"templates/new/{template}.tmpl").read_text("utf-8")
+            for old, suffix in _CLASSES.get(plugin, {}).items():
+                text = text.replace(old, _class_name(name.removesuffix(f"-{plugin}"), suffix))
             (directory / path).write_text(Template(text).substitute(values), "utf-8")
     if as_json:
         kind = {"engine": "key-value", "custom": "state-machine", "": "custom"}.get(plugin, plugin)
@@ -108,3 +131,8 @@ def new(
     )
     if not (is_engine or log or backup):
         click.echo(f"dengine-sm run --backend {name}")
+
+
+def _class_name(project: str, suffix: str) -> str:
+    name = (project.title().replace("-", "").removesuffix(suffix) or "My") + suffix
+    return f"My{name}" if name in _TAKEN else name

@@ -3,6 +3,8 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -87,3 +89,34 @@ def test_a_name_that_is_taken_or_odd_is_refused(
     assert result.exit_code != 0
     assert name in result.output
     assert list(tmp_path.rglob("*.py")) == []
+
+
+@pytest.mark.parametrize(
+    ("words", "module", "name"),
+    [
+        ("my-wallet --custom", "dengine_sm_my_wallet", "MyWallet"),
+        ("none --custom", "dengine_sm_none", "MyNone"),
+        ("zodb --engine", "dengine_sm_zodb", "ZodbEngine"),
+        ("engine --engine", "dengine_sm_engine", "MyEngine"),
+        ("redis-store --log", "dengine_sm_redis_store", "RedisStore"),
+        ("sqlar --backup", "dengine_sm_sqlar", "SqlarTarget"),
+        ("class", "class_machine", "Class"),
+        ("queue", "queue_machine", "Queue"),
+    ],
+)
+def test_the_class_is_named_after_the_project(tmp_path, words, module, name):
+    cli("new", *words.split(), "--directory", tmp_path)
+
+    assert runpy.run_path(str(tmp_path / f"{module}.py"))[name].__name__ == name
+
+
+@pytest.mark.parametrize("flags", [[], ["--custom"]])
+def test_the_class_hides_no_imported_name(tmp_path, flags):
+    def source(name):
+        cli("new", name, *flags, "--directory", tmp_path / name)
+        return "".join(path.read_text() for path in (tmp_path / name).glob("*.py"))
+
+    imports = " ".join(re.findall(r"from (?!mine)\S+ import (.*)", source("mine")))
+    assert "Rejected" in imports
+    for name in {*re.findall(r"\b[A-Z][a-z]\w*", imports)} - {"Machine"}:  # an installed backend
+        assert f"class My{name}(" in source(re.sub(r"\B(?=[A-Z])", "-", name).lower())

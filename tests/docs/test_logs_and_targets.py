@@ -12,7 +12,8 @@ from conformance.stores import block_with, template_of
 from support.shell import Shell
 from support.variants import short_checks
 
-LOG, TARGET = template_of("log", "sqlite-log"), template_of("backup", "sqlar")
+LOG = template_of("log", "sqlite-log")
+TARGET = template_of("backup", "sqlar").replace("SqliteTarget", "SqlarTarget")
 
 
 def test_the_page_quotes_the_templates() -> None:
@@ -23,7 +24,7 @@ def test_the_page_quotes_the_templates() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "name"),
-    [(LOG, "TestSqliteStore"), (TARGET, "TestSqliteTarget")],
+    [(LOG, "TestSqliteStore"), (TARGET, "TestSqlarTarget")],
     ids=["log", "backup"],
 )
 def test_the_tests_of_the_page_pass(module: str, name: str, tmp_path: Path) -> None:
