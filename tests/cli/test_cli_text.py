@@ -73,6 +73,16 @@ def test_prints_warnings_and_tracebacks_are_escaped_but_not_the_progress_bar():
     assert "\x1b[?25h" in shown
 
 
+@pytest.mark.slow
+def test_the_kit_shows_no_codes_of_forced_colors(monkeypatch):
+    monkeypatch.setenv("FORCE_COLOR", "1")
+
+    shown = on_terminal("-m", "dengine_sm.cli", "conformance", "memory", "--", "--collect-only")
+
+    assert "collected" in shown
+    assert "\\x1b" not in shown
+
+
 def test_call_sends_the_command_of_a_custom_machine(custom):
     assert cli("call", "add 2", *custom).stdout_bytes == b"3"
     assert cli("call", "-", *custom, input=b"echo " + HOSTILE).stdout_bytes == HOSTILE
