@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
@@ -11,13 +12,14 @@ from types import FrameType
 
 from dengine_sm._base.signatures import attribute, class_of
 
-_NOT_PLUGINS = {"dengine_sm", "pluggy", "attr", *sys.stdlib_module_names}
+_NOT_PLUGINS = {"dengine_sm", "pluggy", "attr"}
+_STDLIB = os.path.dirname(inspect.__file__)
 
 
 def defined_at(owner: object, name: str) -> str:
     """Return ` (file:line)` of a plugin's method, or else of its class; empty if unknown."""
     for one in (attribute(owner, name), *class_of(owner).__mro__):
-        if _package(attribute(one, "__module__")) not in _NOT_PLUGINS:
+        if _is_plugin(_package(attribute(one, "__module__"))):
             with suppress(OSError, TypeError, ValueError, SyntaxError):  # it has no source
                 source = inspect.unwrap(one)
                 return f" ({inspect.getfile(source)}:{inspect.getsourcelines(source)[1]})"
@@ -26,7 +28,10 @@ def defined_at(owner: object, name: str) -> str:
 
 def raised_at(error: BaseException) -> str:
     """Return ` (file:line)` where a plugin raised an error or its cause; empty if it did not."""
-    errors = filter(None, (error.__cause__, error))
+    errors = [error]
+    while (cause := errors[-1].__cause__) is not None and all(cause is not one for one in errors):
+        errors.append(cause)
+    errors[:2] = reversed(errors[:2])  # later causes may have only the frames of a library
     return next(filter(None, (running_at(walk_tb(one.__traceback__)) for one in errors)), "")
 
 
@@ -37,7 +42,14 @@ def running_at(stack: Iterable[tuple[FrameType, int]]) -> str:
         for frame, line in stack
     }
     # The first package that was called is the plugin; later ones are its libraries.
-    return next((place for package, place in places.items() if package not in _NOT_PLUGINS), "")
+    return next((place for package, place in places.items() if _is_plugin(package)), "")
+
+
+def _is_plugin(package: str) -> bool:
+    if package in sys.stdlib_module_names:  # an author's own mailbox.py hides Python's
+        file = str(attribute(sys.modules.get(package), "__file__"))
+        return file.endswith(".py") and not file.startswith(_STDLIB)
+    return package not in _NOT_PLUGINS
 
 
 def _package(module: object) -> str:

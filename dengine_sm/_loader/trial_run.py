@@ -435,15 +435,19 @@ class _MachineRun(_Run):
         checksum: Any = await machine.generate_snapshot_data(snapshot, machine.last_applied())
         if checksum is None or isinstance(checksum, str):
             raise MismatchError("", "checksum_of(new_snapshot_dir) as its result", brief(checksum))
-        self._expect("SNAP-1", "checksum", checksum_of(snapshot).hex(), bytes(checksum).hex())
+        if isinstance(checksum, int) or bytes(checksum) != checksum_of(snapshot):
+            expected = "dengine_sm.snapshots.checksum_of(new_snapshot_dir)"
+            self._expect("SNAP-1", "checksum", expected, brief(checksum))
+            return  # an install may fail for the same reason
         self._begin("apply_snapshot_from_file")
         other = await self._start(self._new_machine("second"))
         self.shares_state = _share_state(machine, other)
         await install_into(other, SnapshotMetadata(_LAST, checksum, format), snapshot)
         self._check_last(other, "a snapshot", "SNAP-2")
+        self._begin("stop")
+        await self._stop()
         await self._stop()
         self._begin("starting again")
-        await self._stop()
         if self._survives is not Survives.NOTHING:
             machine = await self._start(self._new_machine("first"))
             self._check_last(machine, "stop and start", "CRASH-2")

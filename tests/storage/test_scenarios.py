@@ -75,6 +75,7 @@ def test_the_loader_and_the_kit_name_the_cause(tmp_path, engine, clause, call, l
     assert len(finding.history) < 8
 
 
+@pytest.mark.slow
 def test_a_sound_engine_passes():
     check(OnDisk, is_thorough=True)
 

@@ -37,6 +37,8 @@ class ReadChecks:
         """
         run_on_engine(trial, operations.other_threads)
         run_on_engine(trial, operations.concurrent_writes)
+        if trial.findings:
+            return
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             expect_whole_chunks(case)
         idle_readers.files_stay_small(trial)
@@ -52,6 +54,8 @@ class ReadChecks:
         held for 6 s and 2,100 writes (`standard`: 32 s and 11,000), while other checks run.
         """
         run_on_engine(trial, operations.ranges)
+        if trial.findings:
+            return
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             driver = case.open()
             machine = driver.machine
@@ -104,6 +108,8 @@ class ReadChecks:
         a custom machine gets hostile keys, and must return bytes or `None`, or raise `QueryError`.
         """
         run_on_engine(trial, operations.edges)
+        if trial.findings:
+            return
         if not trial.is_key_value:
             if not trial.logs_effects:
                 queries.attack(trial, "key")

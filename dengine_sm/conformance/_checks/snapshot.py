@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._base.processes import anonymous_memory
+from dengine_sm._base.source_lines import defined_at
 from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm.conformance._checks import optional_methods, small_methods, upgrades
 from dengine_sm.conformance._engine import faults as engine_faults
@@ -28,10 +29,11 @@ from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._scale import busy_snapshots, size_checks
 from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, measure, noise
-from dengine_sm.contract import LogId, Survives
+from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
 from dengine_sm.snapshots import checksum_of
+from dengine_sm.storage._model import brief
 
 _ITEM_BYTES = (64 << 10, 4 << 10, 400)
 _LONG_TEXT = "let Workload.grow store a text of 400 characters, if an item can hold one"
@@ -51,6 +53,8 @@ class SnapshotChecks:
         in the middle of a scan. It is also read after a view was closed in the middle of a scan.
         """
         run_on_engine(trial, operations.old_views)
+        if trial.findings:
+            return
         with trial.case(trial.sample(50)) as case:
             small_methods.expect_snapshot_metadata(case)
 
@@ -59,7 +63,14 @@ class SnapshotChecks:
             driver.apply_all(case.chunks[: case.half])
             directory = trial.directory() / "snapshot"
             metadata = driver.snapshot(directory, case.chunks[case.half :])
-            case.expect("checksum", checksum_of(directory).hex(), metadata.checksum.hex())
+            if metadata.checksum != checksum_of(directory):
+                expected = (
+                    "dengine_sm.snapshots.checksum_of(new_snapshot_dir), of the finished files"
+                )
+                place = defined_at(driver.machine, "generate_snapshot_data")
+                what = "the checksum that generate_snapshot_data() returns"
+                case.add(what, expected, brief(metadata.checksum) + place)
+                return
             other = case.open(name="another machine")
             other.install(metadata, directory)
             case.expect_state("the installed state", other, metadata.last_included)
@@ -153,7 +164,7 @@ class SnapshotChecks:
 
         trial.explore(run)
 
-    @check("SNAP-4", needs=Survives.KILL)
+    @check("SNAP-4")
     def test_snap_4_snapshots_take_bounded_memory(self, trial: Trial) -> None:
         """Measure the memory of a process that writes and installs a large state.
 
@@ -162,6 +173,8 @@ class SnapshotChecks:
         of them; pages of 10,000 rows pass. The check does not apply if, after a start, over half of
         the state is in Python objects, as in a large cache.
         """
+        if not trial.subject.is_durable:
+            not_bound("the state is in memory anyway; a machine on disk declares what it survives")
         if (items := _large_items(trial)) is None:
             what = "the memory for a snapshot of a large state"
             trial.partly_tested(what, _LONG_TEXT if trial.growth else REMEDY)
@@ -178,7 +191,7 @@ class SnapshotChecks:
             most = _growth(process) + size * 2 // 3
             process = trial.spawn(_copy, directory, trial.directory())
             if next(process) > size // 2:
-                not_bound("the state is in memory")
+                not_bound("after a start, over half of the state is in memory anyway")
             # A page of these large rows may be most of the state; small rows test the engine below.
             page = next(process)
             most += 2 * page
@@ -227,12 +240,13 @@ def _install_and_go_on(case: Case) -> None:
     source, first, second = (case.open(name=name) for name in ("the source", "one", "another"))
     source.apply_all(before)
     metadata, directory = case.snapshot(source)
+    files = checksum_of(directory)  # SNAP-1 tests the checksum that the machine has returned
     first.install(metadata, directory)
     for driver in (first, source):
         driver.apply_all(after)
         driver.flush()
         case.close(driver)
-        is_same = checksum_of(directory) == metadata.checksum
+        is_same = checksum_of(directory) == files
         require("the files of a finished snapshot", is_same, "no change", "they have changed")
     second.install(metadata, directory)
     case.history.append("the snapshot is deleted")

@@ -1,0 +1,60 @@
+"""The loader and the kit name the cause of a bad snapshot."""
+
+import importlib
+import sys
+
+import pytest
+from conformance.lives import Notes
+
+from dengine_sm import PluginError, Survives
+from dengine_sm._loader.trial_run import check_machine
+from dengine_sm._simple.boundary import adapted
+from dengine_sm.conformance._checks.snapshot import _install_and_go_on
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._suite import CHECKS
+
+
+class OwnChecksum(Notes):
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        return (await super().generate_snapshot_data(new_snapshot_dir, last_included))[::-1]
+
+
+@pytest.fixture
+def trial(tmp_path):
+    trial = Trial(Subject(OwnChecksum, Survives.NOTHING, Notes.workload), "quick", tmp_path)
+    trial.shrinking_s = 0
+    return trial
+
+
+def test_the_loader_names_the_function_for_a_checksum():
+    with pytest.raises(PluginError, match=r"1 place:\n.*checksum_of.*test_snapshot_findings.py:"):
+        check_machine("mine", adapted(OwnChecksum), Survives.NOTHING)
+
+
+@pytest.mark.slow
+def test_the_kit_names_it_too_and_blames_no_files(trial):
+    with trial.case([[(b"put a tea", 0)]]) as case:
+        _install_and_go_on(case)
+    assert trial.findings == {}
+
+    with pytest.raises(pytest.fail.Exception, match=r"checksum_of.*\n.*test_snapshot_findings.py:"):
+        CHECKS["SNAP-1"](None, trial)
+
+
+def test_a_state_in_memory_needs_no_bounded_snapshots(trial):
+    with pytest.raises(pytest.skip.Exception, match="not bound: the state is in memory anyway"):
+        CHECKS["SNAP-4"](None, trial)
+
+
+def test_an_error_has_its_line_in_a_module_that_is_named_like_one_of_python(tmp_path, monkeypatch):
+    (tmp_path / "mailbox.py").write_text("def save(self, path):\n    raise KeyError")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "mailbox", None)
+    del sys.modules["mailbox"]
+
+    class Mailbox(Notes):
+        save = importlib.import_module("mailbox").save
+
+    with pytest.raises(PluginError, match=r"KeyError.*mailbox.py:2"):
+        check_machine("mine", adapted(Mailbox), Survives.NOTHING)
