@@ -3,6 +3,7 @@
 import importlib
 import sys
 
+import attrs
 import pytest
 from conformance.lives import Notes
 
@@ -18,6 +19,10 @@ from dengine_sm.conformance._suite import CHECKS
 class OwnChecksum(Notes):
     async def generate_snapshot_data(self, new_snapshot_dir, last_included):
         return (await super().generate_snapshot_data(new_snapshot_dir, last_included))[::-1]
+
+    async def apply_snapshot_from_file(self, metadata, snapshot_path):
+        metadata = attrs.evolve(metadata, checksum=metadata.checksum[::-1])
+        await super().apply_snapshot_from_file(metadata, snapshot_path)
 
 
 @pytest.fixture
