@@ -110,7 +110,7 @@ class NondeterminismDetector:
         self.traffic: set[str] = set()
         """The lines that sent or received on a socket, which may lead to the machine's storage."""
         places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH
-        self._allowed = tuple(os.path.join(one, "") for one in places)
+        self._allowed = tuple(os.path.join(str(one), "") for one in places)
         self._unseeded: dict[int, random.Random] = {}
         self._is_armed = False
         _add_audit_hook()
