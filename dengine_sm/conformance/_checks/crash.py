@@ -45,6 +45,9 @@ class CrashChecks:
         A machine may refuse to open after a kill before its first `start` has returned, because the
         node then rebuilds it. It must never open with a wrong state.
         """
+        engine_faults.kill_during_writes(trial)
+        if trial.findings:
+            return
         with trial.case(at_once(*(trial.rng.choices(trial.commands, k=25) for _ in "ab"))) as case:
             for changes in range(1, trial.effort(13, 60, 200)):
                 case.history = [f"the process is killed after {changes} changes to its files"]
@@ -58,7 +61,6 @@ class CrashChecks:
         with trial.case(trial.sample(400)) as case:
             for directory, _ in _kills(trial, case):
                 _expect_recovered(case, directory, LogId.ZERO)
-        engine_faults.kill_during_writes(trial)
 
     @check("CRASH-2", needs=Survives.KILL)
     def test_crash_2_a_killed_machine_keeps_what_was_flushed(self, trial: Trial) -> None:
