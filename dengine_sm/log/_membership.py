@@ -3,10 +3,11 @@
 import asyncio
 import time
 
+from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.threads import in_thread
 from dengine_sm._base.ticks import until_tick
-from dengine_sm.errors import CommitLogError
+from dengine_sm.errors import CommitLogError, NotRunningError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._header_keeper import HeaderKeeper
@@ -32,13 +33,21 @@ class Membership:
         self._duty: Duty | None = None
         self._duty_at = 0
         """The position of its latest record; 0 until that is stored."""
+        self._calling: asyncio.Task[None] | None = None
+        self._asked_at = 0
+        """The position of the latest question of `call_roll`; 0 before the first."""
 
     async def join(self) -> asyncio.Task[None]:
         """Announce this node, and return the task that goes on doing so."""
         self._announce_now = asyncio.Event()  # the event loop may be a new one
-        self._duty = None
+        self._duty, self._calling, self._asked_at = None, None, 0
         await self._client.call("announce this node", self._announce)
         return asyncio.create_task(self._beat())
+
+    async def end_roll_call(self) -> None:
+        """Abandon the roll call, if one is under way."""
+        if self._calling is not None and not self._calling.done():
+            await cancel_all([self._calling])
 
     def set_address(self, address: str) -> None:
         """Announce soon where clients reach this node."""
@@ -102,15 +111,19 @@ class Membership:
             or (mark.is_declined and mark.awaited_by)
         ]
 
-    async def _ask_all(self) -> None:
+    async def _ask_all(self) -> int:
         question = pack_roll_call(self._client.metadata.node, is_question=True)
-        await self._follower.tell(question, outlasts_apply=False)
+        return await self._follower.tell(question, outlasts_apply=False)
+
+    def _heard_since(self, asked_at: int) -> set[str]:
+        """Return the nodes that have answered a question, or any later one of any node."""
+        return {node for node, at in self._follower.decoder.heard_at.items() if at >= asked_at}
 
     async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
         """Tell whether one of some members answers in time; they may have been killed."""
-        await self._ask_all()
+        asked_at = await self._ask_all()
         deadline_s = time.monotonic() + limit_s
-        while not names & self._follower.decoder.roll_call:
+        while not names & self._heard_since(asked_at):
             members = {one.name for one in await self._client.members()}
             if not names & members or time.monotonic() > deadline_s:
                 return False
@@ -118,11 +131,29 @@ class Membership:
         return True
 
     async def call_roll(self) -> None:
-        """Raise `CommitLogError` unless all live nodes answer that they read envelopes."""
-        client, follower = self._client, self._follower
-        await self._ask_all()
+        """Raise `CommitLogError` unless all live nodes answer that they read envelopes.
+
+        Callers share one roll call. It goes on if they are cancelled, and its answers stay valid.
+        """
+        if (calling := self._calling) is None or calling.done():
+            self._calling = calling = asyncio.create_task(self._call_roll())
+            # Otherwise asyncio logs an error that no caller has waited for.
+            calling.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait([calling])
+        if calling.cancelled():
+            raise NotRunningError(f"{self._client.store.name} was closed")
+        calling.result()
+
+    async def _silent(self) -> set[str]:
+        members = {one.name for one in await self._client.members()}
+        return members - self._heard_since(self._asked_at)
+
+    async def _call_roll(self) -> None:
+        if self._asked_at and not await self._silent():
+            return
+        self._asked_at = await self._ask_all()
         deadline_s = time.monotonic() + _ROLL_CALL_S
-        while silent := {one.name for one in await client.members()} - follower.decoder.roll_call:
+        while silent := await self._silent():
             if time.monotonic() > deadline_s:
                 raise CommitLogError(
                     f"no session was opened: the node {min(silent)!r} runs a release before 0.4.0, "

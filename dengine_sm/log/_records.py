@@ -313,6 +313,8 @@ class RecordDecoder:
         self.read_bytes = 0
         self.marks = {start.index: Mark(start)}
         """The newest ones, by the index of the last entry before them."""
+        self.heard_at: dict[str, int] = {}
+        """The position of each node's latest question or answer in a roll call."""
         self.roll_call: set[str] = set()
         """The nodes that have said that they read envelopes, since the latest question."""
         self.retention = Retention()
@@ -441,6 +443,7 @@ class RecordDecoder:
             return
         if index == _ENVELOPES_MAGIC.decode():
             self.roll_call = {node} if checksum else {node, *self.roll_call}
+            self.heard_at[node] = record.position
         elif index == _RETENTION:
             self.retention = max(self.retention, Retention(*checksum))
         elif index == _FORMAT:

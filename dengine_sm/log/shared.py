@@ -185,6 +185,7 @@ class SharedLog:
         if self._beating is not None:
             self._beating.cancel()
             await asyncio.wait([self._beating])
+        await self._membership.end_roll_call()
         try:
             await self.store.close()
         finally:
