@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import cast
 
 from dengine_sm._base.call_errors import lasting_like
@@ -14,7 +15,7 @@ from dengine_sm._connect.custom_socket import Outcomes, commit_here, send_envelo
 from dengine_sm._connect.election import Happened
 from dengine_sm._connect.election_loop import ElectionLoop
 from dengine_sm._connect.fingerprint import FORMAT, CodeFingerprint
-from dengine_sm._connect.router import Router, as_from_server, failure, report_call
+from dengine_sm._connect.router import TEMPORARY, Router, as_from_server, failure, report_call
 from dengine_sm._connect.start_failures import is_machines_own, not_deployed, other_version
 from dengine_sm.client import Client
 from dengine_sm.client._client import send_envelope
@@ -22,6 +23,7 @@ from dengine_sm.client.watch import wait_for_other
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import (
     ClientError,
+    CommitLogError,
     DEngineError,
     ProposalOutcomeUnknown,
     QueryError,
@@ -143,13 +145,21 @@ class CustomRouter(Router):
 
         return await self.retry(ask, spent_s=spent_s)
 
-    async def wait_for_change(self, query: bytes, answer: bytes) -> None:
-        """Return when a query may have another answer, also in the hosting process."""
+    @staticmethod
+    def is_outage(error: DEngineError) -> bool:
+        """Tell whether a query has failed only because the node or its log is out of reach."""
+        if isinstance(error, ClientError):
+            return error.code in TEMPORARY and not error.is_lasting
+        return isinstance(error, CommitLogError) and not error.is_lasting  # of this process's start
+
+    async def wait_for_change(self, query: bytes, answer: bytes | None) -> None:
+        """Return when a query may have another answer; if it has got none, after a pause."""
         try:
-            try:
-                await wait_for_other(self.client.servers, query, answer)
-            except ClientError:  # the next query waits for a node; one of 0.5.0 has no such stream
-                await asyncio.sleep(_WATCH_PAUSE_S)
+            if answer is not None:
+                # The next query waits for a node; one of 0.5.0 has no such stream.
+                with suppress(ClientError):
+                    return await wait_for_other(self.client.servers, query, answer)
+            await asyncio.sleep(_WATCH_PAUSE_S)
         finally:
             if self._is_closing:  # also if that has cancelled the wait
                 raise failure("the connection was closed", "CLOSED", is_known=True)

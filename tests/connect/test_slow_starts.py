@@ -89,6 +89,7 @@ def workers(request, tmp_path, monkeypatch):
         workers.may_go_on.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", PLACES, indirect=True)
 @pytest.mark.parametrize(
     ("kind", "connects", "fails"),

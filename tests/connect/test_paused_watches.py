@@ -1,0 +1,128 @@
+"""A watch pauses while the node or its log is out of reach."""
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+
+import pytest
+from connect.hosts import hosting
+from connect.test_serve import Declared, Shop, opened  # noqa: F401 - a fixture
+from support.logs import LOGS, LogServer
+from support.polling import until_async
+from support.ports import free_port
+
+from dengine_sm import ClientError, CommitLogError, DEngineError, NodeConfig, connect, connect_async
+from dengine_sm._connect import custom_router
+from dengine_sm._connect.custom_connection import _Watch
+from dengine_sm._connect.custom_dispatcher import CustomDispatcher
+from dengine_sm.config import LogSection, NodeSection, ServerSection
+
+# ruff: noqa: F811 - the fixture
+
+
+@pytest.fixture
+def paused(monkeypatch):
+    """The watches that have met an error since their first answer."""
+
+    def noted(watch, error, pause_after=_Watch.pause_after):
+        if watch._last is not None:
+            paused.add(watch)
+        return pause_after(watch, error)
+
+    paused = set()
+    monkeypatch.setattr(_Watch, "pause_after", noted)
+    return paused
+
+
+async def next_change(connection, query):
+    """Return the wait for the second answer. The first may miss a short timeout."""
+
+    async def begin():
+        watch = connection.watch(query)
+        step = getattr(watch, "__anext__", None) or partial(asyncio.to_thread, next, watch)
+        with suppress(ClientError):
+            assert int(await step()) == 0
+            return [asyncio.ensure_future(step())]
+
+    return (await until_async(begin))[0]
+
+
+def served_at(address, tmp_path, **sections):
+    node = NodeSection(data_dir=tmp_path / "data")
+    return NodeConfig(node, server=ServerSection(listen=address), **sections)
+
+
+@pytest.mark.slow
+async def test_a_watch_outlasts_a_stopped_service_until_it_is_closed(opened, tmp_path, paused):
+    service = opened(Declared, served_at(address := f"127.0.0.1:{free_port()}", tmp_path))
+    ways = [(address, connect), (tmp_path / "data", connect_async), (address, connect_async)]
+    clients = [opened(Declared, *way, timeout_s=0.2) for way in ways]
+    with service.serve():
+        *changes, closed = [await next_change(one, b"total") for one in clients]
+    await until_async(lambda: len(paused) == len(clients))
+
+    await clients[-1].close()
+    with pytest.raises(ClientError, match="the connection was closed"):
+        await closed
+    with service.serve():
+        service.execute(b"add 1")
+        assert await asyncio.gather(*changes) == [b"1", b"1"]
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("log", LOGS)
+@pytest.mark.parametrize(
+    ("machine", "add", "read"), [(Declared, b"add 1", b"total"), (Shop, Shop.add, Shop.read)]
+)
+async def test_a_watch_outlasts_an_outage_of_the_log(
+    opened, tmp_path, paused, log, machine, add, read
+):
+    async with AsyncExitStack() as stack:
+        server, address = stack.enter_context(LogServer(log, tmp_path)), f"127.0.0.1:{free_port()}"
+        config = served_at(address, tmp_path, log=LogSection(url=server.url))
+        service = stack.enter_context(opened(machine, config, timeout_s=100).serve())
+        other_host = stack.enter_context(opened(machine, server.url, timeout_s=1).serve())
+        clients = [opened(machine, one, connect_async, timeout_s=1) for one in (address, config)]
+        changes = [await next_change(one, read) for one in (other_host, *clients)]
+
+        with server.down():
+            await until_async(
+                lambda: all(hosting(one).node.outage for one in (service, other_host))
+            )
+            await until_async(lambda: machine is Shop or len(paused) == len(changes))
+        service.execute(add)
+
+        assert [*map(int, await asyncio.gather(*changes))] == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    "final",
+    [
+        ClientError("replaced", code="UNAVAILABLE", is_lasting=True),
+        ClientError("a bug", code="INTERNAL"),
+        CommitLogError("wrong password", is_lasting=True),
+    ],
+)
+def test_a_watch_pauses_after_each_passing_error_and_ends_at_another(opened, monkeypatch, final):
+    passing = ClientError("no server", code="UNAVAILABLE")
+    outcomes, pauses = [passing, b"0", passing, CommitLogError("cannot open"), final], []
+
+    def query(*_):
+        if isinstance(outcome := outcomes.pop(0), Exception):
+            raise outcome
+        return outcome
+
+    monkeypatch.setattr(CustomDispatcher, "query", query)
+    monkeypatch.setattr(
+        asyncio, "sleep", lambda s, sleep=asyncio.sleep: pauses.append(s) or sleep(0)
+    )
+    connection = opened(Declared, f"127.0.0.1:{free_port()}")
+
+    with pytest.raises(ClientError, match="no server"):  # the address may be wrong
+        next(connection.watch(b"total"))
+    with pytest.raises(DEngineError) as caught:
+        [*connection.watch(b"total")]
+
+    assert caught.value is final
+    assert pauses.count(custom_router._WATCH_PAUSE_S) == 2
