@@ -150,6 +150,13 @@ class SupportsDivergence(Protocol):
         """How they differed when they were last compared; else empty."""
 
 
+class SupportsRecovery(Protocol):
+    """A shared log that remembers its last outage."""
+
+    def reached_for_s(self) -> float:
+        """Return for how long its servers have answered without a break; infinity if always."""
+
+
 class SupportsSnapshotCount(Protocol):
     """A shared log that knows which snapshots the other nodes have taken lately."""
 

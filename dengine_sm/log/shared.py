@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -90,7 +91,8 @@ class SharedLog:
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Connect, and find or make the log."""
         client, follower = self._client, self._follower
-        client.outage = Outage(self._directory.parent if self._applicant else None)
+        failed_s = client.outage.failed_s  # `find_identity` may have waited for the servers
+        client.outage = Outage(self._directory.parent if self._applicant else None, failed_s)
         self._beating: asyncio.Task[None] | None = None
         await client.begin(self.store, clock, self.count_retained)
         self._appender.begin()
@@ -159,6 +161,7 @@ class SharedLog:
                 return await connect()
             except StoreUnavailableError as exc:
                 outage.note(f"{name}: {exc}")
+                outage.failed_s = time.monotonic()
                 raise
 
         outage.note(f"{name}: its servers have not answered")
@@ -226,6 +229,10 @@ class SharedLog:
     def outage(self) -> str:
         """Why the store has been out of reach for three seconds or more; else empty."""
         return self._client.outage.reason
+
+    def reached_for_s(self) -> float:
+        """Return for how long the store has answered without a break; infinity if always."""
+        return self._client.outage.reached_for_s()
 
     @property
     def divergence(self) -> str:

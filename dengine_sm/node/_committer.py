@@ -52,6 +52,8 @@ class NodeContext:
     """Returns the names of the nodes that follow a shared log."""
     reaches_log: Callable[[], Awaitable[bool]] | None = None
     """Tells whether a shared log answers at once."""
+    reached_for_s: Callable[[], float] = lambda: math.inf
+    """Returns the time since the last outage of a shared log."""
     show_check: Callable[[dict[str, Any] | None], None] = lambda progress: None
     """Puts the progress of a deploy's check into the status, or removes it."""
     runs_tasks: bool = True

@@ -445,6 +445,7 @@ class NodeCore:
             processes=self.role.processes,
             members=self.members,
             reaches_log=self._reaches_log,
+            reached_for_s=self._reached_for_s,
             show_check=CheckNote(self.directory.path).show,
             runs_tasks=self.config.node.run_tasks,
             is_visitor=self.role.is_visitor,
@@ -484,6 +485,10 @@ class NodeCore:
                 async with asyncio.timeout(_ANSWER_S):
                     return {one.name for one in await log.store.members()}
         return set()
+
+    def _reached_for_s(self) -> float:
+        recovery = self.log_abilities.recovery
+        return math.inf if recovery is None else recovery.reached_for_s()
 
     async def _reaches_log(self) -> bool:
         """Tell whether the shared log answers at once; if so, apply what it has."""

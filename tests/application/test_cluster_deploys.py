@@ -304,7 +304,9 @@ async def take_over(cluster, code):
     """Start a node, and end the last runner's lease instead of waiting until it runs out."""
     node = await cluster.start(code.Site)
     holder, deaths = tasks_of(node).runner()[0], tasks_of(node).deaths()
-    await node._core.commit_own(tasks.TASK_REPORT + encode([holder, []]) + encode([deaths, True]))
+    await node._core.commit_own(
+        tasks.TASK_REPORT + encode([holder, []]) + encode([deaths, True, 0])
+    )
     return node
 
 

@@ -558,8 +558,9 @@ class Tasks:
         """Delete the tasks that have succeeded, postpone the others, and take the lease."""
         (node, outcomes), of_runner = decode_pair(request[len(TASK_REPORT) :])
         holder, until_ms = self.runner()
-        if node and (holder == node or until_ms <= now_ms):
-            deaths, gives_up = of_runner or ([], False)
+        deaths, gives_up, replaces_ms = of_runner or ([], False, until_ms)
+        # A report that an outage has held up must not take a lease that its node has not seen.
+        if node and (holder == node or replaces_ms == until_ms <= now_ms):
             self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS * (not gives_up)])})
             if deaths != self.deaths():
                 self._rows.update({TASK_DEATHS: encode(deaths) if deaths else None})

@@ -53,6 +53,7 @@ class _SupportsProbe(Protocol):
     """An `EvaluationContext` that can tell whether its shared log answers."""
 
     reaches_log: Callable[[], Awaitable[bool]]
+    reached_for_s: Callable[[], float]
 
 
 class TaskRunner:
@@ -93,6 +94,8 @@ class TaskRunner:
         """From when this node tries to hand the lease over, and until when it takes none."""
         self._log = offered(context, _SupportsProbe)
         self._may_take_over = False
+        self._replaces_ms = -1
+        """The end of the lease that the next report replaces, if it takes one."""
         self._attended_s = time.monotonic()
         self._grace_s = 0.0
         """Until when the lease stays with another node, because the log was out of reach."""
@@ -176,7 +179,7 @@ class TaskRunner:
         while this node reaches the log.
         """
         state: ApplicationState = self._context.machine().state
-        self._may_take_over = False
+        self._may_take_over, self._replaces_ms = False, -1
         if self._has_lease or not (self._context.node and state.runs_jobs and state.has_tasks()):
             return
         holder, until_ms = self._lease()
@@ -185,7 +188,9 @@ class TaskRunner:
         elif until_ms - self._now_ms() < _OVERDUE_MS and self._has_due():
             if not await self._log.reaches_log():
                 self._grace_s = time.monotonic() + _RECOVERY_S
-            self._may_take_over = time.monotonic() >= self._grace_s
+            # This node probes only once it has heard of a task, which may be after the outage.
+            has_recovered = self._log.reached_for_s() >= _RECOVERY_S
+            self._may_take_over = has_recovered and time.monotonic() >= self._grace_s
 
     async def _watch_service(self) -> None:
         """Notice that the service runs no tasks, as with `run_tasks = false`; see `Role.claim`."""
@@ -230,6 +235,7 @@ class TaskRunner:
                 has_work = bool(due or retries or self._attempts.keys)
                 if not (is_free and has_work and time.monotonic() >= self._abstain_s):
                     return False
+                self._replaces_ms = until_ms
                 self._prepare_lease(tasks, due)
                 return True
             renews = bool(node and self._attempts.keys and until_ms - now_ms < LEASE_MS // 2)
@@ -333,4 +339,4 @@ class TaskRunner:
         if not self._context.node:
             return request
         running = {} if self._gives_up else self._announced
-        return request + encode([self._attempts.note(running), self._gives_up])
+        return request + encode([self._attempts.note(running), self._gives_up, self._replaces_ms])
