@@ -41,6 +41,7 @@ from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, 
 from dengine_sm.storage._scenarios import scenarios, short_history
 from dengine_sm.storage.engine import (
     Engine,
+    ExternalEngine,
     SharedReader,
     SupportsSharedReaders,
     shared_reader_method,
@@ -98,6 +99,7 @@ def check_machine(
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
             return False, None
         has_engine = bool(_engine_to_check(machine))
+        is_thorough &= not isinstance(_engine_to_check(machine), ExternalEngine)  # as in the kit
         causes = _ScenarioRun(create, survives, Path(root, "scenarios"), machine)
         if has_engine:
             engine_run = _EngineRun(create, survives, Path(root, "engine"), machine)
