@@ -26,6 +26,7 @@ AWKWARD_SETTINGS = {
     "default_transaction_deferrable": "on",
     "client_min_messages": "error",
     "lock_timeout": "1ms",
+    "synchronous_commit": "off",
     "search_path": "nowhere",
     "bytea_output": "escape",
     "client_encoding": "LATIN1",
@@ -114,6 +115,26 @@ async def write_together(database, directory, **options):
         assert [value for _, value in (await two.scan()).entries] == [b"\\\0\xff"] * 30 * EFFORT
     errors = [one for one in log.read_text()[start:].splitlines() if "ERROR" in one]
     assert [one for one in errors if "due to user request" not in one] == []
+
+
+async def levels_of_commits(database, directory, **options):
+    """Return each `synchronous_commit` with which a node commits to an existing log."""
+    s = database.schema
+    database.primary.sql(
+        f"CREATE TABLE {s}.levels (level text)",
+        f"CREATE FUNCTION {s}.note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$BEGIN "
+        f"INSERT INTO {s}.levels SELECT current_setting('synchronous_commit'); RETURN NULL; END$$",
+        *(
+            f"CREATE CONSTRAINT TRIGGER note AFTER INSERT OR UPDATE OR DELETE ON {s}.{table} "
+            f"INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION {s}.note()"
+            for table in ("log", "records", "blobs", "members")
+        ),
+    )
+    async with database.node(directory, "noted", **options) as node:
+        for _ in range(3):  # the last snapshot trims
+            await node.propose(encode_command(Put(b"k", b"v")))
+            await node.take_snapshot()
+    return database.primary.sql(f"SELECT DISTINCT level FROM {s}.levels").split()
 
 
 @contextmanager

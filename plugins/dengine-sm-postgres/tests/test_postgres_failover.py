@@ -127,14 +127,6 @@ async def test_calls_that_were_given_up_keep_no_connection(pair, tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_commit_that_does_not_wait_for_the_standby_is_refused(pair, tmp_path):
-    pair.set("synchronous_commit", "local")
-
-    with pytest.raises(CommitLogError, match="synchronous_commit is local"):
-        await pair.node(tmp_path).start()
-
-
-@pytest.mark.slow
 async def test_nodes_stop_when_commits_were_lost_though_the_log_has_grown(pair, tmp_path):
     old, standby = pair.servers
     pair.set("synchronous_standby_names", "")

@@ -104,8 +104,8 @@ async def test_an_append_brings_its_record_and_leaves_a_large_one_to_read(databa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "value"), [("fsync", "off"), ("synchronous_commit", "off")])
-async def test_a_server_that_acknowledges_early_is_refused(database, tmp_path, name, value):
+async def test_a_server_that_acknowledges_early_is_refused(database, tmp_path):
+    name, value = "fsync", "off"
     async with database.node(tmp_path, "running") as running:
         database.set(name, value)
         try:

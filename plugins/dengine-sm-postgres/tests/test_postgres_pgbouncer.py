@@ -14,7 +14,7 @@ from itertools import cycle
 import asyncpg
 import pytest
 from dengine_sm_postgres import _primary
-from postgres_machinery import AWKWARD_SETTINGS, until, write_together
+from postgres_machinery import AWKWARD_SETTINGS, levels_of_commits, opened, until, write_together
 
 from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm.kv import Put, encode_command
@@ -40,6 +40,7 @@ def pooler(one_database):
         f"transaction = {target} pool_mode=transaction pool_size=2\n"
         f"rotating = {target} pool_mode=transaction pool_size=3\n"
         f"awkward = {target} pool_mode=transaction pool_size=3\n"
+        f"lazy = {target} pool_mode=transaction pool_size=1\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
         "auth_type = plain\nauth_file = users\nserver_round_robin = 1\n"
         "ignore_startup_parameters = search_path\n"
@@ -142,3 +143,12 @@ async def test_a_setting_that_the_pooler_ignores_works_as_in_0_3_0(
     # Since 1.20, PgBouncer looks into `options`, and ignores the setting there too.
     version = await asyncio.to_thread(subprocess.check_output, [PROGRAM, "--version"], text=True)
     assert ("no effect: search_path" in caplog.text) == (int(version.split(".")[1]) < 20)
+
+
+@pytest.mark.slow
+async def test_commits_are_synchronous_and_the_pool_keeps_its_default(database, pooler, tmp_path):
+    options = {"dsn": pooler + "lazy", "pgbouncer": True}
+    with database.defaults(synchronous_commit="off"):
+        async with opened(**database.options(**options)) as store:
+            assert await levels_of_commits(database, tmp_path, **options) == ["on"]
+            assert await store._fetch("SHOW synchronous_commit") == [("off",)]

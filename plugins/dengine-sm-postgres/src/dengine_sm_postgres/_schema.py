@@ -31,7 +31,7 @@ def upgrade() -> str:
     A step that fails is a warning: the log is safe without it, and the next start tries again.
     """
     return f"""DO $upgrade$ BEGIN
-    PERFORM set_config('client_min_messages', 'warning', true);
+    PERFORM WHERE {{heard}};
     PERFORM pg_advisory_xact_lock(1146309938, 0);
     -- All nodes queue up after a request for a table's lock, which pg_dump may hold for hours.
     PERFORM set_config('lock_timeout', '200ms', true);

@@ -23,6 +23,10 @@ HEARD = "(SELECT set_config('client_min_messages', 'warning', true) <> '')"
 
 It lasts for the transaction, so it holds through a pooler, and with the functions of any release.
 """
+SYNCED = """(SELECT set_config('synchronous_commit', CASE
+    WHEN current_setting('synchronous_commit') = 'remote_apply' THEN 'remote_apply' ELSE 'on'
+    END, true) <> '')"""
+"""Another such condition. It precedes `verify`, which refuses a level that could lose a commit."""
 FSYNC_OFF_ALLOWED = "set_config('dengine_sm.allow_fsync_off', 'on', true)"
 """Tells `verify`, for one transaction, that this node has the option `allow_fsync_off`."""
 

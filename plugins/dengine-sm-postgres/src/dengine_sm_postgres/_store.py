@@ -25,7 +25,7 @@ from dengine_sm_postgres._dsn import search_path_of, servers_of
 from dengine_sm_postgres._polling import PollSchedule
 from dengine_sm_postgres._primary import MARK, Primary
 from dengine_sm_postgres._schema import creation, upgrade
-from dengine_sm_postgres._settings import FSYNC_OFF_ALLOWED, HEARD
+from dengine_sm_postgres._settings import FSYNC_OFF_ALLOWED, HEARD, SYNCED
 
 _FORMAT = "postgres-log/1"
 _STALLED_ANNOUNCE_S = 1.5
@@ -68,7 +68,7 @@ class PostgresStore:
 
     def _fetch(self, template: str, *arguments: Any) -> Awaitable[list[Any]]:
         if (sql := self._statements.get(template)) is None:
-            heard = HEARD
+            heard = f"{HEARD} AND {SYNCED}"
             if self._options.allow_fsync_off:
                 heard += f" AND (SELECT {FSYNC_OFF_ALLOWED} <> '')"
             sql = template.replace("{heard}", heard).replace("{s}", f'"{self._options.schema}"')
