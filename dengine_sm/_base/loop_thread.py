@@ -164,10 +164,21 @@ class LoopThread:
 
     def stop(self, last: Coroutine[Any, Any, None]) -> None:
         """Cancel what still runs, run a last coroutine, and end the thread."""
+        self._begin_stop(last)
+        self._thread.join()
+
+    def stop_after(self, work: Coroutine[Any, Any, None], wait_s: float | None) -> None:
+        """Run a coroutine, and then stop. Both go on after `wait_s`, and after Ctrl-C."""
+        call = _Call(work, lambda: self._begin_stop(asyncio.sleep(0)))
+        if self.call_soon(call.start):
+            self._thread.join(wait_s)
+        if not self.is_alive():
+            self._result(call)
+
+    def _begin_stop(self, last: Coroutine[Any, Any, None]) -> None:
         with self._lock:
             self._is_open = False
         self._loop.call_soon_threadsafe(self._last.set_result, last)
-        self._thread.join()
 
     def is_alive(self) -> bool:
         """Return whether the thread runs; a child process has no copy of it after a fork."""

@@ -59,6 +59,9 @@ class CustomDispatcher(Dispatcher):
                 with suppress(queue.Empty):
                     left_s = call.began_s + self._limit_s - time.monotonic()
                     outcome = waiter.get(timeout=max(0, left_s))
+        except KeyboardInterrupt:
+            self.note_interrupt()
+            raise
         finally:
             if outcome is None:  # also after Ctrl-C
                 self.router.queue.abandon(call)
@@ -70,6 +73,9 @@ class CustomDispatcher(Dispatcher):
         try:
             self.router.queue.add(call)
             outcome = await self._deadlines.wait(waiter)
+        except asyncio.CancelledError:
+            self.note_interrupt()
+            raise
         finally:
             if outcome is None:
                 self.router.queue.abandon(call)

@@ -53,7 +53,9 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
     def _end(self) -> asyncio.Future[None]:
         if self._start is not None and not self._start.cancel() and not self._start.cancelled():
             self._start.exception()  # or asyncio logs it
-        return in_daemon(partial(self._opener.end_serving, self), "dengine_sm close")
+        is_interrupted = self._start is not None and self._start.cancelled()
+        end = partial(self._opener.end_serving, self, is_interrupted)
+        return in_daemon(end, "dengine_sm close")
 
     async def _wait(self) -> None:
         try:

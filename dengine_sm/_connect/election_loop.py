@@ -38,7 +38,7 @@ from dengine_sm._connect.serving import NodeRunner
 from dengine_sm._connect.start_failures import StartFailures
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm._simple.thread import OWNER
-from dengine_sm.errors import ConfigError, StorageLockedError, UpgradeRequiredError
+from dengine_sm.errors import ConfigError, NotRunningError, StorageLockedError, UpgradeRequiredError
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._header import own_log_hint
 from dengine_sm.node._directory import DataDirectory
@@ -166,7 +166,8 @@ class ElectionLoop:
         """Let calls raise the error of a start; return the pause before the next attempt."""
         hosting = self.hosting
         # Log each failure once, not each attempt. The node has logged a failed command.
-        if not failed_command(error) and str(error) != str(hosting.own.failure):
+        is_abandoned = self._is_closing and isinstance(error, NotRunningError)
+        if not (is_abandoned or failed_command(error)) and str(error) != str(hosting.own.failure):
             logger.error("%s: cannot host the node: %s", hosting.directory.path, error)
         hosting.end_preparation()
         hosting.report(Failed(error))

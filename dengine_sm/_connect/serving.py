@@ -22,9 +22,10 @@ from dengine_sm._connect.start_failures import not_deployed
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import ServerSection
-from dengine_sm.errors import DataLossError
+from dengine_sm.errors import DataLossError, NotRunningError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._outage import noted_cause
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._internal import build_as, core_of
@@ -36,6 +37,8 @@ from dengine_sm.server._server import check_server, configured_server
 
 _RETURN_MS = 3000
 """The time that a displaced host of 0.2.0 has to come back as a standby."""
+_LOOKS, _LOOK_S = 15, 0.1
+"""A log also counts as out of reach while the first connection to it is being made."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -151,14 +154,41 @@ class NodeRunner:
         hosting.node_has_plugin = self._part.has_plugin(core_of(node).source)
         hosting.report(Happened.NODE_STARTING)
         try:
-            await node.start()
+            await self._start_unless_abandoned(node)
         finally:
+            hosting.is_start_interrupted = False
             hosting.report(Happened.NODE_START_ENDED)
         if self._directory.is_visitor:
             require_deployed(node)
         self.note_data()
         returned_ms = hosting.clock.boot_ms() + _RETURN_MS
         hosting.unlisted_until_ms = min(hosting.unlisted_until_ms, returned_ms)
+
+    async def _start_unless_abandoned(self, node: Node) -> None:
+        try:
+            async with asyncio.timeout(None) as limit:
+                abandoning = asyncio.create_task(self._abandon(limit))
+                try:
+                    await node.start()
+                finally:
+                    abandoning.cancel()
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise NotRunningError("the connection was closed while the node started") from None
+
+    async def _abandon(self, limit: asyncio.Timeout) -> None:
+        """End a start at a close, after Ctrl-C or while the log is out of reach.
+
+        Any other start goes on: it may deploy, or owe the snapshot of the host before it.
+        """
+        hosting, in_vain = self._hosting, 0
+        await hosting.leave.wait()
+        while in_vain < _LOOKS:
+            await asyncio.sleep(_LOOK_S)
+            has_cause = hosting.is_start_interrupted or noted_cause(self._directory.path)
+            in_vain = in_vain + 1 if has_cause and self._processes.is_closing else 0
+        limit.reschedule(0)
 
     def _head_start(self) -> HeadStart | None:
         """Return what the preparation has worked out, or else what a local query has."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain, takewhile
 from pathlib import Path
@@ -59,20 +59,17 @@ def on_servers(
         format = stored_formats(directory).get(directory / "STATE", "")
     if not (identity or config.log.url):
         raise ConfigError(f"{directory}: expected the data directory of a node of the cluster")
-    with closing(asyncio.new_event_loop()) as loop:
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        loop = runner.get_loop()
         try:
             # Without an identity, a store would create a log that is missing.
             if not (identity or may_create):
                 asked = abilities.identity
-                if not (
-                    identity := loop.run_until_complete(asked.find_identity()) if asked else ""
-                ):
+                if not (identity := runner.run(asked.find_identity()) if asked else ""):
                     raise MissingLogError(f"{shared.store.name} does not exist; check the URL")
             yield OnServers(shared.store, identity, format, scratch, loop, may_be_filling)
         finally:
             loop.run_until_complete(shared.store.close())
-            loop.run_until_complete(loop.shutdown_asyncgens())
-            loop.run_until_complete(loop.shutdown_default_executor())
 
 
 class OnServers:

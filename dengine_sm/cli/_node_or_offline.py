@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -28,7 +29,7 @@ from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.retries import Backoff
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.threads import in_daemon, in_thread
 from dengine_sm._connect.serving import private_server, require_deployed
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
@@ -87,12 +88,16 @@ async def node_for(
     data, config = target.data(), target.config_of_data()
     data.require_data()
     async with AsyncExitStack() as stack:
-        scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
+        temporary = TemporaryDirectory(prefix="dengine-sm-", ignore_cleanup_errors=True)
+        scratch = Path(stack.enter_context(temporary))
+        given = config, scratch, machine, runs_code, question
         visit: AbstractAsyncContextManager[Node] | Reached
-        if data.kind is Kind.LOG:
-            visit = await in_thread(_on_log, config, scratch, machine, runs_code, question)
+        if data.kind is Kind.LOG:  # Ctrl-C leaves a thread behind that only reads from servers
+            visit = await in_daemon(partial(_on_log, *given), "dengine-sm-read")
+        elif use is Use.READ and data.kind is Kind.BACKUP:
+            visit = await in_daemon(partial(_on_copy, data, *given), "dengine-sm-read")
         elif use is Use.READ:
-            visit = await in_thread(_on_copy, data, config, scratch, machine, runs_code, question)
+            visit = await in_thread(_on_copy, data, *given)
         else:
             visit = _in_place(data, config, use, machine, runs_code, bool(target.config_file))
         if isinstance(visit, Reached):

@@ -88,7 +88,7 @@ from dengine_sm.node._upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore
 
 _FINISH_S = 15.0
-"""Servers that are gone keep a node no longer from stopping; an election takes up to 10."""
+"""Slow servers keep a node no longer from stopping; one that is cut off stops sooner."""
 _LAST_SNAPSHOT_S = 120.0
 """How long a stopping node of a cluster waits for its last snapshot."""
 _SETTINGS_S = 60.0
@@ -532,7 +532,11 @@ class NodeCore:
         """Wait for work, or raise the failure that ends the applying."""
         assert self._applying is not None
         task = asyncio.create_task(work)
-        await asyncio.wait((task, self._applying), return_when=asyncio.FIRST_COMPLETED)
+        try:
+            await asyncio.wait((task, self._applying), return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            task.cancel()
+            raise
         if not task.done() or self.failure is not None:
             task.cancel()
             with suppress(asyncio.CancelledError, DEngineError):
@@ -605,17 +609,23 @@ class NodeCore:
         async with asyncio.timeout(_FINISH_S if self.shared else None):
             if self._runner is not None:
                 await self._runner.finish()
-            if self.committer is not None:
-                self.committer.refuse(self.refusal())
-                await self.committer.drain()
-            has_deadline = self.applier.next_deadline() < math.inf
-            if has_deadline and not (self.manager.is_rebuilding or self.role.is_visitor):
-                with suppress(DEngineError):
-                    await self.proposer.propose(b"")
-            if self.shared is not None and not self.outage:
-                await self._withdraw()
+            with suppress(CutOffError):  # their outcome is unknown then
+                async with self.outages.guard() if self.shared else nullcontext():
+                    await self._drain()
             self.proposer.refuse(self.refusal())
-            await self.proposer.drain()
+
+    async def _drain(self) -> None:
+        if self.committer is not None:
+            self.committer.refuse(self.refusal())
+            await self.committer.drain()
+        has_deadline = self.applier.next_deadline() < math.inf
+        if has_deadline and not (self.manager.is_rebuilding or self.role.is_visitor):
+            with suppress(DEngineError):
+                await self.proposer.propose(b"")
+        if self.shared is not None and not self.outage:
+            await self._withdraw()
+        self.proposer.refuse(self.refusal())
+        await self.proposer.drain()
 
     async def _close(self) -> None:
         await self.shipper.close()  # first: it reads the log, and may need a snapshot
