@@ -36,6 +36,7 @@ class TargetUnavailableError(StorageError):
     """The target failed or did not answer; a retry may succeed.
 
     The caller repeats the request with growing pauses until its deadline, so a target need not.
+    Setting `is_lasting` prevents that; a running node still tries again in its next round.
     A `create` or `delete` that raised this may still have taken effect.
     """
 

@@ -68,8 +68,8 @@ class RetryingTarget:
         while True:
             try:
                 return request(*arguments)
-            except TargetUnavailableError:
-                if self._clock.now() + pause_s > began_s + self._patience_s():
+            except TargetUnavailableError as exc:
+                if exc.is_lasting or self._clock.now() + pause_s > began_s + self._patience_s():
                     raise
             self._pause(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)

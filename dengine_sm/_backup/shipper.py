@@ -32,6 +32,7 @@ from dengine_sm._backup.schedule import BRIEF_CLOSE_S, CLOSE_S, Schedule
 from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import enforce, survey
 from dengine_sm._base import inputs
+from dengine_sm._base.call_errors import lasting_like
 from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm._base.threads import in_daemon, in_thread
 from dengine_sm.backup import BackupTarget
@@ -193,7 +194,7 @@ class Shipper:
         except (StorageError, TimeoutError) as exc:
             seen, cause = Seen(outage=str(exc) or f"{note.target} does not answer"), exc
         if (decision := decide(note, seen, empty_dir=path)).verdict is Verdict.REFUSE:
-            raise DataLossError(decision.reason, path=path) from cause
+            raise lasting_like(cause, DataLossError(decision.reason, path=path)) from cause
         # A first start looks exactly like a lost disk beside a wrong or unmounted target.
         logger.warning(
             "%s: is empty, and %s has no backup, so a new, empty service starts. To forbid that, "

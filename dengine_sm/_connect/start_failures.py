@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.format_names import is_older
 from dengine_sm._connect.host import Hosting
 from dengine_sm._connect.self_calls import SelfCallError
@@ -25,6 +26,7 @@ from dengine_sm.errors import (
     StorageFormatError,
     UpgradeRequiredError,
 )
+from dengine_sm.files import is_full_disk
 from dengine_sm.node._failed_command import failed_command
 
 _AFTER_LASTING_MS = 10_000
@@ -52,6 +54,8 @@ class StartFailures:
         directory = self._hosting.directory
         if not is_cache(directory.config) or isinstance(error, StorageFormatError):
             return False
+        if is_lasting(error):
+            return False
         is_of_files = isinstance(error, StorageError | SnapshotError | OSError)
         return is_of_files or not os.path.exists(directory.path / "LOCK")
 
@@ -60,6 +64,7 @@ class StartFailures:
         return self._hosting.machine.deploys_at_start and (
             isinstance(error, PluginError | StorageFormatError | StateDivergenceError)
             or is_machines_own(error)
+            or (failed_command(error) is not None and not is_full_disk(error))
         )
 
     def lasting_failure(self) -> Exception | None:
@@ -67,6 +72,8 @@ class StartFailures:
         error, clock = self._hosting.own.failure, self._hosting.clock
         if error is None or not self.is_lasting(error):
             return None
+        if isinstance(error, DEngineError) and not is_machines_own(error):
+            error.is_lasting = True
         since_ms = self.gave_up_ms
         is_due = since_ms is not None and clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
         if is_due and not isinstance(error, UpgradeRequiredError):

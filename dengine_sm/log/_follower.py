@@ -85,6 +85,7 @@ class Follower:
         """Return the next records, if there are some soon."""
         client = self._client
         began_s, furthest = time.monotonic(), client.metadata.place
+        is_first = not client.has_read  # a start ends, while a running node waits for a remedy
         try:
             records = () if client.loss else await client.read(after)
         except DEngineError as exc:
@@ -92,11 +93,12 @@ class Follower:
                 return ()
             if isinstance(exc, DataLossError):
                 raise client.lost(exc) from exc
-            if not isinstance(exc, StoreUnavailableError):
+            if not isinstance(exc, StoreUnavailableError) or (exc.is_lasting and is_first):
                 raise
             client.outage.failed("read", began_s, f"{client.store.name}: {exc}")
             await asyncio.sleep(PAUSE_S)
             return ()
+        client.has_read = True
         client.outage.succeeded("read")
         for expected, (position, tag, *_) in enumerate(records, after.position + 1):
             if position != expected:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.retries import Backoff
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, NotRunningError
 from dengine_sm.log.store import StoreUnavailableError
@@ -22,8 +23,9 @@ class InDoubtError(CommitLogError):
 class RetryPolicy:
     """Repeats a call with backoff until the servers answer.
 
-    An attempt that raises `StoreUnavailableError` is repeated. `SharedLog` does this for the
-    methods of a `LogStore`, so a plugin needs it only for calls of its own.
+    An attempt that raises `StoreUnavailableError` is repeated, unless that `is_lasting`.
+    `SharedLog` does this for the methods of a `LogStore`, so a plugin needs it only for calls of
+    its own.
 
     Args:
         timeout_s: how long a call is repeated before it fails.
@@ -58,7 +60,7 @@ class RetryPolicy:
                 if may_be_long and not backoff.failures:
                     backoff = Backoff(PAUSE_S, timeout_s=self.timeout_s)
                 # An attempt that the deadline cut short would be in doubt.
-                if backoff.left_s() < min(1, self.timeout_s / 2):
+                if exc.is_lasting or backoff.left_s() < min(1, self.timeout_s / 2):
                     raise _failure(what, exc, doubt) from exc
             except TimeoutError as exc:
                 cause = f"no answer within {self.timeout_s:g} s{earlier}"
@@ -74,4 +76,5 @@ class RetryPolicy:
 
 
 def _failure(what: str, cause: object, is_in_doubt: bool) -> CommitLogError:
-    return (InDoubtError if is_in_doubt else CommitLogError)(f"cannot {what}: {cause}")
+    kind = InDoubtError if is_in_doubt else CommitLogError
+    return kind(f"cannot {what}: {cause}", is_lasting=is_lasting(cause))

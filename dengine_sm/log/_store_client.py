@@ -45,6 +45,7 @@ class StoreClient:
         self.manifest = SnapshotManifest(store, self.retry, count_retained)
         self.progress = asyncio.Event()
         """Set when records were read or applied, at a loss, and at the close."""
+        self.has_read = False
         self.loss: DataLossError | None = None
         self.metadata = await in_thread(LocalMetadata, self._directory)
         self.is_open = True

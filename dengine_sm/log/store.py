@@ -49,10 +49,12 @@ class StoreUnavailableError(CommitLogError):
     Args:
         message: the cause, without any secret.
         is_in_doubt: False only if the call has certainly changed nothing.
+        is_lasting: ends the call at once; a node that follows the log keeps running. Leave it
+            False if a login that has worked is refused: the credentials may be in rotation.
     """
 
-    def __init__(self, message: str, *, is_in_doubt: bool = True) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *, is_in_doubt: bool = True, is_lasting: bool = False) -> None:
+        super().__init__(message, is_lasting=is_lasting)
         self.is_in_doubt = is_in_doubt
 
 

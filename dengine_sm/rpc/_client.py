@@ -64,6 +64,12 @@ def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
     )
 
 
+def _is_tls_refusal(error: Exception | None) -> bool:
+    """Tell whether either side has refused the other's certificate, or the server has no TLS."""
+    signs = "CERTIFICATE", "UNKNOWN_CA", "WRONG_VERSION_NUMBER"
+    return isinstance(error, ssl.SSLError) and any(one in str(error) for one in signs)
+
+
 class ClientCall(Stream):
     """A call under way: `await call.send(message)`, `call.end()`, `async for message in call`."""
 
@@ -232,7 +238,11 @@ class ClientConnection(Connection[Response]):
         self.is_draining = True
         if not self._is_greeted:
             doubt = "do both sides use TLS, and does the server accept your certificate?"
-            exc = ConnectionError(f"{exc or 'closed'}; {doubt}")
+            text = f"{exc or 'closed'}; {doubt}"
+            if _is_tls_refusal(exc):  # with TLS 1.3, it comes after the client's handshake
+                for call in [*self.streams.values()]:
+                    call.refuse(NotSentError(Status.UNAVAILABLE, text, is_lasting=True))
+            exc = ConnectionError(text)
         super().connection_lost(exc)
         for _ in range(len(self._waiting)):
             self._wake_next()
@@ -388,8 +398,7 @@ class Channel:
                     await self.close()
         except OSError as exc:
             text = f"cannot connect to {self.address!r}: {exc or 'it takes too long'}"
-            is_lasting = isinstance(exc, ssl.SSLCertVerificationError)
-            raise NotSentError(Status.UNAVAILABLE, text, is_lasting=is_lasting) from exc
+            raise NotSentError(Status.UNAVAILABLE, text, is_lasting=_is_tls_refusal(exc)) from exc
         if self._is_closed:
             raise NotSentError(Status.UNAVAILABLE, f"the channel to {self.address!r} is closed")
         assert self._connection is not None

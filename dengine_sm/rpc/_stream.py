@@ -133,7 +133,7 @@ class Stream:
         limit = self.connection.limits.message_bytes
         if length > limit:
             text = f"message of {length} bytes, expected at most {limit}"
-            self.refuse(RpcError(Status.RESOURCE_EXHAUSTED, text))
+            self.refuse(RpcError(Status.RESOURCE_EXHAUSTED, text, is_lasting=True))
         elif self._hold(min(length, WINDOW) + _OVERHEAD):
             self._is_let_in = True
             if length > WINDOW:
@@ -172,7 +172,7 @@ class Stream:
             unpacked = decompressor.decompress(message, limit + 1)
         if len(unpacked) > limit:
             text = f"message unpacks to more than {limit} bytes"
-            self.refuse(RpcError(Status.RESOURCE_EXHAUSTED, text))
+            self.refuse(RpcError(Status.RESOURCE_EXHAUSTED, text, is_lasting=True))
         elif not decompressor.eof:
             self.refuse(RpcError(Status.INTERNAL, "malformed compressed message"))
         elif len(unpacked) > len(message):

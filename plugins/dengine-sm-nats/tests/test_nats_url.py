@@ -11,7 +11,7 @@ import trustme
 from dengine_sm_nats._local import spawn
 from dengine_sm_nats._url import url_options
 from dengine_sm_nats.options import NatsLogOptions
-from nats_machinery import Servers, give_up_at_the_first_refusal
+from nats_machinery import Servers
 
 from dengine_sm import CommitLogError, ConfigError, Machine, command, connect
 from dengine_sm._base.structuring import structure
@@ -120,7 +120,7 @@ def test_a_development_server_works_with_the_parameters_that_the_refusal_names(t
 
 
 @pytest.mark.slow
-def test_a_token_goes_over_tls_and_into_no_message_or_file(tmp_path, port, caplog, monkeypatch):
+def test_a_token_goes_over_tls_and_into_no_message_or_file(tmp_path, port, caplog):
     caplog.set_level("DEBUG")
     authority, pem = trustme.CA(), tmp_path / "server.pem"
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -132,7 +132,6 @@ def test_a_token_goes_over_tls_and_into_no_message_or_file(tmp_path, port, caplo
 
     with development_server(tmp_path, port, settings) as address:
         assert add(f"nats+tls://s3cret%2F@{address}/{rest}") == 1
-        give_up_at_the_first_refusal(monkeypatch)
         with pytest.raises(CommitLogError, match="Authorization") as caught:
             add(f"nats+tls://s3cret@{address}/{rest}")
 

@@ -6,6 +6,8 @@ import pytest
 from dengine_sm_s3 import ObjectStoreTarget
 from support.minio import run_minio
 
+from dengine_sm._backup.protocols import RealClock
+from dengine_sm._backup.retries import RetryingTarget
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
 from dengine_sm.conformance import BackupTargetTests
 
@@ -85,5 +87,23 @@ def test_a_wrong_bucket_or_key_is_no_empty_backup(minio, monkeypatch):
     for target in (denied, ObjectStoreTarget(minio.url("no-such-bucket"))):
         with closing(target):
             for call in (target.list, target.read):
-                with pytest.raises(TargetUnavailableError, match=r"NoSuchBucket|SignatureDoesNot"):
+                with pytest.raises(
+                    TargetUnavailableError, match=r"NoSuchBucket|SignatureDoesNot"
+                ) as caught:
                     call("a")
+                assert caught.value.is_lasting
+
+
+def test_only_a_refusal_of_what_has_worked_is_repeated(minio):
+    def pause(_):
+        minio.client.create_bucket(Bucket="comes-and-goes")
+
+    with closing(ObjectStoreTarget(minio.url("comes-and-goes"))) as target:
+        retrying = RetryingTarget(target, RealClock(), lambda: 100, pause)
+        with pytest.raises(TargetUnavailableError, match="NoSuchBucket"):
+            retrying.list("")
+        pause(0)
+        retrying.list("")
+        minio.client.delete_bucket(Bucket="comes-and-goes")
+
+        assert retrying.list("") == []

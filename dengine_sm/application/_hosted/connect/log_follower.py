@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.format_names import application_format
 from dengine_sm._base.loop_thread import LoopThread
@@ -116,7 +117,7 @@ class LogFollower:
                     if self._store is not None:  # otherwise a snapshot is being loaded
                         raise CommitLogError(f"no server delivers {store.name}") from None
         except CommitLogError as exc:
-            raise ClientError(str(exc), code="UNAVAILABLE") from exc
+            raise ClientError(str(exc), code="UNAVAILABLE", is_lasting=exc.is_lasting) from exc
         if not following.done():  # otherwise a watch would never connect again
             self._barrier_s = now_s
 
@@ -243,9 +244,12 @@ class LogFollower:
 
 async def _read(store: LogStore, after: Place) -> Sequence[Record]:
     """Return the next records; none while the servers are out of reach."""
-    with suppress(StoreUnavailableError, TimeoutError):
+    try:
         async with asyncio.timeout(_READ_TIMEOUT_S):
             return await store.read(after)
+    except (StoreUnavailableError, TimeoutError) as exc:
+        if is_lasting(exc):
+            raise  # the next query connects again
     await asyncio.sleep(PAUSE_S)
     return ()
 

@@ -20,9 +20,10 @@ _METHODS = {
     if method.name != "RangeStream"  # it takes the request of Range
 }
 _STALE_TOKEN = "invalid auth token", "revision of auth store is old", "user name is empty"
+WRONG_PASSWORD = "authentication failed"  # noqa: S105 - a message
 _TOO_LARGE = "set log.options.max_request_bytes to the members' --max-request-bytes"
 _ADVICE = {
-    "authentication failed": "check log.options.user and password",
+    WRONG_PASSWORD: "check log.options.user and password",
     "user name is empty": "etcd requires authentication; set log.options.user and password",
     "permission denied": "the user needs a role with readwrite on log.options.prefix",
     "request is too large": _TOO_LARGE,
@@ -54,6 +55,8 @@ class Endpoint:
         """A member without a leader then refuses at once."""
         self._needs_token = bool(options.user)
         self._has_warned = False
+        self.is_starting = True
+        """Afterwards, a password or certificate that is refused may be in rotation."""
 
     def disconnect(self) -> None:
         """Drop the connection and its token.
@@ -116,13 +119,19 @@ class Endpoint:
             )
         if self._options.user and any(one in text for one in _STALE_TOKEN):
             return StoreUnavailableError(text, is_in_doubt=False)
+        if WRONG_PASSWORD in text and not self.is_starting:
+            return StoreUnavailableError(text, is_in_doubt=False)
         if "permission denied" in text and isinstance(request, pb.CompactionRequest):
-            return CommitLogError(f"{text}; {_ONLY_ROOT}")
+            return CommitLogError(f"{text}; {_ONLY_ROOT}", is_lasting=True)
         for sign, advice in _ADVICE.items():
             if sign in text:
-                return CommitLogError(f"{text}; {advice}")
+                return CommitLogError(f"{text}; {advice}", is_lasting=True)
         is_unsent = isinstance(cause, NotSentError) or cause.status == Status.UNIMPLEMENTED
-        return StoreUnavailableError(text, is_in_doubt=not (is_unsent or LEARNER in text))
+        return StoreUnavailableError(
+            text,
+            is_in_doubt=not (is_unsent or LEARNER in text),
+            is_lasting=cause.is_lasting and self.is_starting,
+        )
 
 
 def tls_context(options: EtcdLogOptions) -> ssl.SSLContext:

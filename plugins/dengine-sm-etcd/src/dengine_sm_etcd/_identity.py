@@ -93,7 +93,9 @@ class Survey:
 
     def unavailable(self, reason: str = "") -> StoreUnavailableError:
         """Return an error that describes every endpoint."""
-        return StoreUnavailableError(f"{reason}{self}", is_in_doubt=False)
+        outcomes = self.outcomes.values()
+        is_lasting = all(not isinstance(one, Answer) and one.is_lasting for one in outcomes)
+        return StoreUnavailableError(f"{reason}{self}", is_in_doubt=False, is_lasting=is_lasting)
 
     def _refusals(self) -> list[CommitLogError]:
         errors = [one for one in self.outcomes.values() if not isinstance(one, Answer)]

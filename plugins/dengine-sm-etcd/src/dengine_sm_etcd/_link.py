@@ -22,11 +22,11 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
-from dengine_sm_etcd._endpoint import LEARNER, Endpoint, tls_context
+from dengine_sm_etcd._endpoint import LEARNER, WRONG_PASSWORD, Endpoint, tls_context
 from dengine_sm_etcd._identity import Answer, Home, Survey
 
 _STALL_S = 0.2
-_PROBE_PAUSE_S = 0.03
+_PROBE_PAUSE_S, _LOGIN_PAUSE_S = 0.03, 0.5
 _GRACE_S = 0.5
 """By how much the member in use may answer later than another."""
 _SEARCH_S = 2.0
@@ -79,6 +79,8 @@ class Link:
             if not is_expected(self._home):
                 raise survey.unavailable("the log may be at an endpoint that does not answer: ")
             logger.warning("cannot confirm that all endpoints are in one etcd cluster: %s", survey)
+        for endpoint in self._endpoints.values():
+            endpoint.is_starting = False
         return self._home.head
 
     async def _accounts_for_all(self, survey: Survey) -> bool:
@@ -246,7 +248,10 @@ class Link:
                 survey.outcomes[endpoint.address] = outcome
                 if not isinstance(outcome, StoreUnavailableError) or LEARNER in str(outcome):
                     return
-                await asyncio.sleep(_PROBE_PAUSE_S)
+                if outcome.is_lasting:
+                    return
+                is_costly = WRONG_PASSWORD in str(outcome)  # the member computes a bcrypt hash
+                await asyncio.sleep(_LOGIN_PAUSE_S if is_costly else _PROBE_PAUSE_S)
 
         pending = {asyncio.create_task(ask(one)) for one in self._endpoints.values()}
         try:

@@ -6,12 +6,16 @@ The library counts seconds, so a message that takes longer than its pings allow 
 from __future__ import annotations
 
 import asyncio
+import re
+import ssl
 import time
+from collections import Counter
 from contextlib import suppress
 from typing import Any
 
 from nats.aio.client import Client, Srv
 from nats.aio.msg import Msg
+from nats.errors import AuthorizationError
 from nats.errors import Error as NatsError
 from nats.protocol.parser import AWAITING_CONTROL_LINE
 
@@ -23,6 +27,17 @@ _SHORTEST_WAIT_S = 0.2
 _LARGE_BYTES = 32 << 10
 _RATES = 16e3, 2e6
 """Least and most bytes a second that sending is assumed to reach."""
+_LOGIN = re.compile(
+    "(?i)authorization violation|authentication (expired|revoked)|secure connection"
+)
+_TLS = re.compile("CERTIFICATE|UNKNOWN_CA|WRONG_VERSION_NUMBER")
+_DENIED = re.compile('(?i)permissions violation for (publish|subscription) to "([^"]*)"')
+_REFUSALS = 3
+"""A server also refuses a login if its authentication service is late."""
+
+
+class DeniedError(NatsError):
+    """The user lacks the permission for a request."""
 
 
 class Link(Client):
@@ -39,6 +54,11 @@ class Link(Client):
         self._rate = _RATES[1]
         self._waits_s: dict[str, float] = {}
         """For an answer, by the kind of request."""
+        self._refusals: Counter[str] = Counter()
+        """How many logins each server has refused."""
+        self._denials: dict[str, str] = {}
+        """What the server has said of a subject, until a request has raised it."""
+        self._inbox_denial = ""
         parse = self._ps.parse
 
         async def note_and_parse(data: bytes = b"") -> None:
@@ -54,6 +74,32 @@ class Link(Client):
     def is_clustered(self) -> bool:
         """Whether the server is one of several, and so may lag."""
         return bool(self._server_info.get("cluster"))
+
+    def is_refused_by_all(self, error: Exception) -> bool:
+        """Count a failure to connect; tell whether every server refuses login or certificate."""
+        signs = _TLS if isinstance(error, ssl.SSLError) else _LOGIN
+        if self._current_server is None or not signs.search(str(error)):
+            return False
+        self._refusals[self._current_server.uri.netloc] += 1
+        given = [one.uri.netloc for one in self._server_pool if not one.discovered]
+        return all(self._refusals[one] >= _REFUSALS for one in given)
+
+    async def _process_err(self, err_msg: str) -> None:
+        if _LOGIN.search(err_msg):  # the library would close for good, also during a rotation
+            await self._process_op_err(AuthorizationError())
+            return
+        if denied := _DENIED.search(err_msg.lower()):
+            if denied[1] == "publish":
+                self._denials = dict([*self._denials.items(), (denied[2], denied[0])][-100:])
+            elif denied[2].startswith("_inbox."):
+                self._inbox_denial = denied[0]
+        await super()._process_err(err_msg)
+
+    @property
+    def absence(self) -> str:
+        """Says that there is no connection, and why the latest attempt has failed."""
+        is_refusal = isinstance(self._err, ssl.SSLError) or _LOGIN.search(str(self._err))
+        return "no server is connected" + (f": {self._err}" if is_refusal else "")
 
     async def _send_ping(self, future: asyncio.Future[Any] | None = None) -> None:
         if time.monotonic() < self._active_until_s + PING_S:
@@ -85,12 +131,12 @@ class Link(Client):
     def require_connection(self) -> None:
         """Refuse to queue a request: the library would send all of them after the outage."""
         if not self.is_connected:
-            raise ConnectionError("no server is connected")
+            raise ConnectionError(self.absence)
 
     async def note_loss(self) -> None:
         """End all waits: their answers went to the connection that is gone."""
         self.losses, self._active_until_s = self.losses + 1, 0.0
-        lost, self._lost = self._lost, None
+        lost, self._lost, self._inbox_denial = self._lost, None, ""
         if lost is not None:
             lost.set_result(None)
 
@@ -111,6 +157,8 @@ class Link(Client):
         kind = ".".join(subject.split(".")[: 5 if is_api else 2])
         deadline_s = time.monotonic() + timeout
         while (answer := await self._ask(kind, subject, payload, timeout, headers)) is None:
+            if denial := self._denials.pop(subject.lower(), self._inbox_denial):
+                raise DeniedError(denial)
             if not is_api or ".CONSUMER.CREATE." in kind or time.monotonic() > deadline_s:
                 raise TimeoutError("no server answered")
         return answer

@@ -7,6 +7,7 @@ import base64
 import http.client
 import json
 import math
+import os
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -35,7 +36,7 @@ from dengine_sm_nats._formats import (
     is_from_first_release,
     unknown_format,
 )
-from dengine_sm_nats._link import PING_S, Link
+from dengine_sm_nats._link import PING_S, DeniedError, Link
 from dengine_sm_nats.options import NatsLogOptions, _shown
 
 FAILURES = (NatsError, TimeoutError, OSError)
@@ -51,6 +52,9 @@ _TOO_FEW_SERVERS = 10005
 _NAME_IN_USE = 10058
 """A node of another release may just have created the stream."""
 _TRANSIENT = (_TOO_FEW_SERVERS, _NAME_IN_USE)
+_UNFIT = (10039, 10047, 10076)
+"""The account or the server has no JetStream, or less storage than a new stream reserves."""
+_TOO_LARGE = 10054
 _MAX_BYTES_REQUIRED = 10113
 _NOT_CLUSTERED = 10074
 _LEAST_PAYLOAD_BYTES = 64 << 10
@@ -87,7 +91,8 @@ def translated(*, is_in_doubt: bool = False) -> Iterator[None]:
             raise CommitLogError(f"the servers refused: {cause}") from exc
         if cause in ("", "None"):
             cause = "no server with JetStream answered"
-        raise StoreUnavailableError(cause, is_in_doubt=is_in_doubt) from exc
+        is_lasting = isinstance(exc, DeniedError)
+        raise StoreUnavailableError(cause, is_in_doubt=is_in_doubt, is_lasting=is_lasting) from exc
 
 
 class Servers:
@@ -110,12 +115,19 @@ class Servers:
             CommitLogError: no server accepts a connection, they are too old, or do not sync.
         """
         options = self._options
+        if options.credentials and not os.access(options.credentials, os.R_OK):
+            text = f"log.options.credentials: cannot read {options.credentials}"
+            raise CommitLogError(text, is_lasting=True)
         reasons: set[str] = set()
+        refused: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         async def note(error: Exception) -> None:
-            reasons.add(repr(error))
+            if not (connecting.done() or refused.done()):
+                reasons.add(repr(error))
+                if self.client.is_refused_by_all(error):
+                    refused.set_result(None)
 
-        connecting = asyncio.ensure_future(
+        connecting: asyncio.Future[None] = asyncio.ensure_future(
             self.client.connect(
                 servers=options.servers,
                 error_cb=note,
@@ -134,7 +146,9 @@ class Servers:
             )
         )
         try:
-            await asyncio.wait([connecting], timeout=options.timeout_s)
+            await asyncio.wait(
+                [connecting, refused], timeout=options.timeout_s, return_when="FIRST_COMPLETED"
+            )
         finally:
             while not connecting.done():  # it sometimes swallows a cancellation
                 connecting.cancel()
@@ -143,14 +157,18 @@ class Servers:
             if not connecting.cancelled():
                 reasons.add(type(connecting.exception()).__name__)  # its text may quote an address
             servers = ", ".join(map(_shown, options.servers))
+            within = "" if refused.done() else f" within {options.timeout_s:g} s"
             raise CommitLogError(
-                f"none of the servers {servers} accepted a connection within "
-                f"{options.timeout_s:g} s: {', '.join(sorted(reasons)) or 'no answer'}"
+                f"none of the servers {servers} accepted a connection{within}: "
+                f"{', '.join(sorted(reasons)) or 'no answer'}",
+                is_lasting=refused.done(),
             )
         version = self.client.connected_server_version
         if (version.major, version.minor, version.patch) < _OLDEST_VERSION:
             expected = ".".join(map(str, _OLDEST_VERSION))
-            raise CommitLogError(f"nats-server {version}: expected {expected} or newer")
+            raise CommitLogError(
+                f"nats-server {version}: expected {expected} or newer", is_lasting=True
+            )
         if self.client.max_payload < _LEAST_PAYLOAD_BYTES:
             raise CommitLogError(
                 f"the servers' max_payload is {self.client.max_payload} bytes; expected at least "
@@ -217,6 +235,12 @@ class Servers:
                     return await work()
                 except NotFoundError as exc:
                     return exc
+                except APIError as exc:
+                    # A server of a cluster may lag behind the others.
+                    if exc.err_code not in _UNFIT or self.client.is_clustered:
+                        raise
+                    cause = str(exc.description)
+                    raise StoreUnavailableError(cause, is_in_doubt=False, is_lasting=True) from exc
 
         answer = await self.retry.call(what, attempt, may_be_long=True)
         if isinstance(answer, NotFoundError):
@@ -380,21 +404,23 @@ class Servers:
         if key is not None:
             headers[Header.MSG_ID.value] = f"{key:x}"
         if not self.client.is_connected:
-            raise StoreUnavailableError("no server is connected", is_in_doubt=False)
+            raise StoreUnavailableError(self.client.absence, is_in_doubt=False)
         try:
             ack = await self.js.publish(subject, data, timeout=_ATTEMPT_S, headers=headers)
         except NoStreamResponseError as exc:
             raise StoreUnavailableError(f"no server leads {subject!r}", is_in_doubt=False) from exc
         except MaxPayloadError as exc:
-            limit = self.client.max_payload
-            raise CommitLogError(f"a message exceeds the max_payload of {limit} bytes") from exc
+            text = f"a message exceeds the max_payload of {self.client.max_payload} bytes"
+            raise CommitLogError(text, is_lasting=True) from exc
+        except DeniedError as exc:  # in doubt: the denial may be of the answer, or of another copy
+            raise StoreUnavailableError(str(exc), is_lasting=True) from exc
         except FAILURES as exc:
             if isinstance(exc, APIError):
                 if exc.err_code == _WRONG_LAST_SEQUENCE and after is not None:
                     return int(str(exc.description).rpartition(" ")[2]), False
                 if exc.err_code in _FULL_OR_TOO_LARGE:
                     text = f"the servers refused a message on {subject!r}: {exc.description}"
-                    raise CommitLogError(text) from exc
+                    raise CommitLogError(text, is_lasting=exc.err_code == _TOO_LARGE) from exc
             text = f"the servers did not report the outcome of a message ({exc})"
             raise StoreUnavailableError(text) from exc
         if not ack.seq:
@@ -419,7 +445,9 @@ def _tls(options: NatsLogOptions) -> ssl.SSLContext | None:
             context.load_cert_chain(options.tls_cert, options.tls_key, refuse_passphrase)
     except OSError as exc:
         files = f"{options.tls_ca}, {options.tls_cert}, {options.tls_key}"
-        raise CommitLogError(f"log.options: the TLS files {files} cannot be used: {exc}") from exc
+        raise CommitLogError(
+            f"log.options: the TLS files {files} cannot be used: {exc}", is_lasting=True
+        ) from exc
     return context
 
 

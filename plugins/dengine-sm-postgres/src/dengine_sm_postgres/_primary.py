@@ -25,6 +25,8 @@ MARK = "/* dengine-sm */ "
 _FAILURES = (ServerError, OSError, UnicodeError)
 _TRANSIENT = ("08", "25006", "25P03", "25P04", "40", "53300", "55P03", "57", "23505")
 """SQLSTATEs: connection, standby, timeouts, conflict, too many clients, lock, shutdown, a race."""
+_LASTING = ("0A", "22", "28", "3D", "3F", "42", "54", "DS001")
+"""SQLSTATEs: feature, value, login, database, schema, permission, limit, an unsafe setting."""
 _OF_SETTINGS = ("23505", "25P03", "25P04", "40001", "55P03", "57014")
 """SQLSTATEs that come of an isolation level or a timeout."""
 _OWN: dict[str, type[Exception]] = {"DS002": DataLossError, "DS003": PurgedError}
@@ -391,9 +393,18 @@ class Primary:
             if not self._unasked:  # else a distant server may still answer
                 break
         text = "no primary: " + "; ".join(map(self._explain, self._servers))
-        if all(any(map(_is_final, one.values())) for one in self._problems.values()):
-            raise CommitLogError(text)
+        refusals = [[*filter(self._is_refusal, one.values())] for one in self._problems.values()]
+        if all(refusals):
+            raise CommitLogError(text, is_lasting=all(_is_lasting(one[0]) for one in refusals))
         raise StoreUnavailableError(text, is_in_doubt=False)
+
+    def _is_refusal(self, error: Exception | None) -> bool:
+        return _is_final(error) and not self._may_be_rotation(error)
+
+    def _may_be_rotation(self, error: Exception | None) -> bool:
+        """Tell whether a login that has worked is refused; libpq reads its files at each try."""
+        is_login = isinstance(error, ServerError) and error.sqlstate.startswith("28")
+        return is_login and bool(self._addresses)
 
     def _explain(self, name: str) -> str:
         """Tell why a name leads to no primary; by address, if the reasons differ."""
@@ -472,10 +483,15 @@ class Primary:
     def _failure(self, name: str, error: Exception, *, is_in_doubt: bool) -> Exception:
         """Learn from an error, and return the one for the caller."""
         text, state = _text(name, error), getattr(error, "sqlstate", "")
+        if state in _OWN:
+            return _OWN[state](text)
+        if self._may_be_rotation(error):  # the connections that this node has still work
+            self._report(text)
+            return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
         if _is_final(error):
-            return _OWN.get(state, CommitLogError)(text)
+            return CommitLogError(text, is_lasting=_is_lasting(error))
         self._needs_transactions |= state in _OF_SETTINGS
-        if state == "25006" and not self._was_writable:
+        if is_reader := state == "25006" and not self._was_writable:
             text += f"; {_READ_ONLY} for this role, which suits only readonly=True"
             is_in_doubt = False
         if isinstance(error, TimeoutError) and not str(error):
@@ -484,7 +500,7 @@ class Primary:
             self._report(f"{text}; a node uses up to {_CONNECTIONS + 1}")
         elif name == self.name and not isinstance(error, TimeoutError):
             self._use("")
-        return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
+        return StoreUnavailableError(text, is_in_doubt=is_in_doubt, is_lasting=is_reader)
 
     def _take_idle(self) -> Connection | None:
         while self._idle:
@@ -519,6 +535,11 @@ def _is_final(error: BaseException | None) -> bool:
     if isinstance(error, ServerError):
         return not error.sqlstate.startswith(_TRANSIENT)
     return isinstance(error, UnicodeError)  # such as in a host's name
+
+
+def _is_lasting(final: Exception | None) -> bool:
+    """Tell a refusal from a lack of disk space or memory, which may pass."""
+    return not isinstance(final, ServerError) or final.sqlstate.startswith(_LASTING)
 
 
 def _text(name: str, error: BaseException | None) -> str:

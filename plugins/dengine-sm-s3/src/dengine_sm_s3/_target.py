@@ -23,6 +23,7 @@ Words = list[str | bool]
 _PROBE, _ABSENT = ".conditional-writes", ".absent"
 _REQUESTS_AT_ONCE = 16
 _NO_BUCKET = "NoSuchBucket|ContainerNotFound"
+_REFUSED = re.compile(f"status code: 40[13]|InvalidCertificate|{_NO_BUCKET}")
 _SLOWEST_BYTES_PER_S = 128 << 10
 _SECRET_VARIABLE = re.compile("(?i)(AWS|AZURE|GOOGLE)_.*(KEY|SECRET|TOKEN|ACCOUNT$)")
 _UNKNOWN_REQUEST = re.compile(r"the server answered (400|405|501)(?!.*\((\w*Digest|\w*Mismatch)\))")
@@ -104,6 +105,8 @@ class ObjectStoreTarget:
         self.name = url  # `settings_of` refuses a URL with a secret
         self._has_conditional_writes = self._has_listed = False
         self._has_checksums = True
+        self._allowed: set[str] = set()
+        """The actions that have worked. If one is refused later, the key may be in rotation."""
         self._helpers: list[_Helper] = []
         self._locks: dict[int, threading.Lock] = {}
         """One for each process id, because a fork might copy a lock while it is held."""
@@ -198,7 +201,10 @@ class ObjectStoreTarget:
         if outcome == "error":
             kind, text = map(str, error)
             error_class = _error_class(self._settings.scheme, action, kind, text)
-            raise error_class(f"{failed}: {self._reason(text)}")
+            failure = error_class(f"{failed}: {self._reason(text)}")
+            failure.is_lasting = action not in self._allowed and bool(_REFUSED.search(text))
+            raise failure
+        self._allowed.add(action)
         return answer
 
     def _exchange(self, words: Words, data: bytes, timeout_s: float) -> tuple[Words, bytes]:

@@ -1,0 +1,136 @@
+"""`is_lasting` reaches every caller, and ends its retries. A repeated call outlasts its test."""
+
+import pickle
+import subprocess
+
+import pytest
+from connect.test_urls import Counter
+from releases.processes import Release
+from support.sums import Brittle, Sum
+from support.wallets import node_of, wallet
+
+from dengine_sm import (
+    ClientError,
+    CommitLogError,
+    DEngineError,
+    ProposalOutcomeUnknown,
+    StorageError,
+    connect,
+)
+from dengine_sm.client import Client
+from dengine_sm.node._internal import core_of
+from dengine_sm.server import NodeServer
+
+NEVER_S = 1000
+REFUSAL = CommitLogError("the cause", is_lasting=True)
+
+
+def fail_appends(node, patch, *errors):
+    """Fail each append with the next error; the last one stays."""
+    left = [*errors]
+
+    async def append(batch):
+        batch.fail(left.pop(0) if left[1:] else left[0])
+
+    patch.setattr(core_of(node).log, "append", append)
+
+
+def test_the_field_is_false_by_default_and_is_pickled():
+    errors = StorageError(""), CommitLogError(), REFUSAL, ClientError("", code="", is_lasting=True)
+
+    assert [one.is_lasting for one in pickle.loads(pickle.dumps(errors))] == [0, 0, 1, 1]
+
+
+@pytest.mark.parametrize(("machine", "call"), [(Sum, b"add 1"), (Counter, Counter.add)])
+def test_it_ends_a_call_whose_outcome_is_known_unless_an_attempt_was_lost(tmp_path, machine, call):
+    with (
+        connect(machine, tmp_path, timeout_s=NEVER_S) as host,
+        connect(machine, tmp_path, timeout_s=NEVER_S) as worker,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        host.execute(call), worker.execute(call)
+        for caller, first, is_known in (
+            (host, CommitLogError("passing"), True),
+            (worker, REFUSAL, True),
+            (worker, ProposalOutcomeUnknown("lost"), False),
+        ):
+            fail_appends(host._dispatcher().hosting.node, patch, first, REFUSAL)
+            with pytest.raises(ClientError, match="the cause") as caught:
+                caller.execute(call)
+
+            assert (caught.value.is_lasting, caught.value.outcome_known) == (True, is_known)
+
+
+async def test_a_client_tries_its_other_servers(tmp_path):
+    async with (
+        node_of(wallet(1), tmp_path / "a") as one,
+        node_of(wallet(1), tmp_path / "b") as two,
+        NodeServer(one) as first,
+        NodeServer(two) as second,
+        Client(first.address, second.address, timeout_s=NEVER_S) as client,
+    ):
+        with pytest.MonkeyPatch.context() as patch:
+            fail_appends(one, patch, REFUSAL)
+            session = await client.open_session()
+            assert (await session.propose(b"1")).succeeded
+
+            for error in CommitLogError("passing"), REFUSAL:
+                fail_appends(two, patch, error)
+                with pytest.raises(ClientError) as caught:
+                    await client.apply([b"1"])
+                assert caught.value.is_lasting == error.is_lasting
+
+            fail_appends(two, patch, ProposalOutcomeUnknown("lost"), REFUSAL)
+            with pytest.raises(ProposalOutcomeUnknown, match="the cause") as caught:
+                await session.propose(b"1")
+            assert caught.value.is_lasting
+
+
+def test_a_storage_error_of_apply_is_not_replayed_again_and_again(tmp_path):
+    with connect(Brittle, tmp_path, timeout_s=NEVER_S) as host:
+        with pytest.raises(ClientError):
+            host.execute(b"storage")
+        with pytest.raises(DEngineError, match="StorageError") as caught:
+            host.query(b"total")
+
+        assert caught.value.is_lasting
+        assert host._dispatcher().router.election.failures.gave_up_ms is not None
+
+
+MIXED = """
+import sys
+from dengine_sm import ClientError, CommitLogError, SimpleStateMachine, connect
+from dengine_sm.node._internal import core_of
+
+class Echo(SimpleStateMachine):
+    def apply(self, command): return command
+    def query(self, query): return query
+    def save(self, path): path.touch()
+    def load(self, path): pass
+
+with connect(Echo, sys.argv[1], timeout_s=3) as echo:
+    if node := echo._dispatcher().hosting.node:
+        (refusal := CommitLogError("the cause")).is_lasting = True
+        core_of(node).proposer.refuse(refusal)
+        print(echo._dispatcher().hosting.directory.socket, flush=True)
+        sys.stdin.read()
+    else:
+        for one in echo, connect(Echo, f"unix:{sys.argv[2]}", timeout_s=3):
+            try:
+                one.execute(b"a")
+            except ClientError as error:
+                print(error.code, error.outcome_known, "the cause" in str(error))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_workers_and_hosts_of_0_6_0_understand_a_refusal(tmp_path):
+    releases, pipe = [Release(), Release.from_history(tmp_path / "old", "637d940")], subprocess.PIPE
+    (program := tmp_path / "program.py").write_text(MIXED)
+    for name, (host, worker) in {"a": releases, "b": releases[::-1]}.items():
+        words = [*host.python, program, tmp_path / name]
+        with subprocess.Popen(words, stdin=pipe, stdout=pipe, text=True) as hosting:
+            ended = worker.run(program, tmp_path / name, hosting.stdout.readline().strip())
+
+        assert ended.stdout == "FAILED_PRECONDITION True True\n" * 2, ended.stderr
