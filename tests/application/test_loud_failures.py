@@ -331,7 +331,7 @@ def test_the_counts_do_not_read_the_most_common_state(common, monkeypatch):
             for number in range(size):
                 tasks.failing[due, number] = ["id", "module", "mail", {}, 1, "OSError"]
         monkeypatch.setattr(rows, "get", lambda key, get=rows.get: keys.append(key) or get(key))
-        assert tasks.describe({})["states"] == {"pending": 0} | states
+        assert tasks.describe()["states"] == {"pending": 0} | states
         return len(keys)
 
     assert reads(3000) < reads(100) + 30

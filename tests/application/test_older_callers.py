@@ -202,6 +202,7 @@ async def test_a_timer_that_would_lose_a_field_waits_only_in_older_code(tmp_path
 
         shown = "[*self.users], len(self.timers), len(self.__scope__.timers.parked)"
         assert await node.query(machine.show, shown) == repr(([1, 2], 1, int(is_new)))
+        assert (await node.describe_machine())["timers"].get("waiting_count", 0) == int(not is_new)
     assert ("timer 1 is quarantined, because older code" in caplog.text) == is_new
     assert ("waits for a deploy" in caplog.text) != is_new
 

@@ -583,14 +583,11 @@ class Tasks:
                     error,
                 ]
 
-    def describe(self, waiting: Mapping[Any, str]) -> dict[str, Any]:
+    def describe(self) -> dict[str, Any]:
         """Return counts, and an error, for the status; nothing if there is no task.
 
         `pending` is the total over all states, and `failing` that over all states but `pending`.
         `states` has the count of each state, and `examples` up to three of its tasks.
-
-        Args:
-            waiting: the names of the tasks that this program lacks, by their keys.
         """
         failing, first = len(self.failing), self.failing.range().first()
         parked = self.failing.range((PARKED,))
@@ -612,15 +609,10 @@ class Tasks:
             for state, rows in ranges.items()
             for stored in islice(rows.values(), EXAMPLES)
         ]
-        names: set[str] = set()
-        for key, name in waiting.items():
-            if name not in names and key in self.table_of(key):
-                names.add(name)
         details = {
             "failed": states["failed"],
             "error": first and f"{first[1][2]}: {first[1][5].partition(':')[0]}",
             "parked": ", ".join(sorted({stored[2] for stored in parked.values()})),
-            "waiting_for_code": ", ".join(sorted(names)),
         }
         # These two keys are totals: a task that has failed for good counts in both.
         totals = {"pending": len(self.new) + failing, "failing": failing}

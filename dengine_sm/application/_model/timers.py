@@ -349,6 +349,16 @@ class Timers(StateDict[int, Scheduled]):
             schema.refuse(machine, sorted(problems), advice)
         return sorted(problems)
 
+    def not_runnable(self, machine: MachineClass) -> dict[int, tuple[str, int]]:
+        """Return the command and due time of each one-off timer that waits for other code."""
+        ids = {id for id, one in self.signatures.items() if not ArgumentReader.of(machine, one, [])}
+        periodic = self.periodic()
+        return {
+            number: (name_in(one), one[1])
+            for number, one in self.items()
+            if decode_prefix(one[2])[3] in ids and number not in periodic
+        }
+
     def _has_run(self, machine: MachineClass) -> bool:
         """Tell whether a class with these commands has started before, and remember this one."""
         digest = sha256(b"".join(signature_ids(machine))).digest()[:8]

@@ -125,7 +125,8 @@ class Evaluator:
         timers, binding = evaluation.scope.timers, evaluation.scope.binding
         if not (binding.changes or binding.unknown):  # an earlier release may have done them
             schema.note_drops(evaluation.rows, binding.newest, binding.cls)
-        timers.review(evaluation.newest, is_older=bool(binding.unknown))
+        if timers.review(evaluation.newest, is_older=bool(binding.unknown)):
+            self._state().waiting_timers = timers.not_runnable(evaluation.newest)
         if number := self._note.hung:
             evaluation.timers.park(number)
         for number in timers.parked:
@@ -293,6 +294,8 @@ class Evaluator:
             raise
         if timers.failures and result.succeeded:
             timers.log_failures()
+        if timers.waiting and result.succeeded:
+            self._evaluated.waiting_timers |= timers.waiting
         if timers.metrics and result.succeeded:
             self._evaluated.metrics.merge(timers.metrics.series())
         return result

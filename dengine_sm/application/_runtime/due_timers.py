@@ -49,6 +49,8 @@ class DueTimers:
         """The row `NEXT_DUE` as it was when no timer was due, at the present time."""
         self.postponed: set[bytes] = set()
         """The signatures of the timers that this batch could not run."""
+        self.waiting: dict[int, tuple[str, int]] = {}
+        """Their commands and new due times, by number. They count once the batch is committed."""
         self.failures: list[tuple[str, int, Exception]] = []
         """Command, number and error of the timers that have failed in this batch."""
         self.metrics: CallMetrics | None = None
@@ -154,7 +156,8 @@ class DueTimers:
             logger.warning("the scheduled command %s waits for a deploy: %s", name, reason)
         timers = self._evaluation.scope.timers
         pause_ms = min(_RETRY_MS + 5 * len(timers), _LONGEST_RETRY_MS)  # many may be waiting
-        timers[number] = 0, self._evaluation.elapsed_ms + pause_ms, timer[2]
+        due_ms = self._evaluation.elapsed_ms + pause_ms
+        timers[number], self.waiting[number] = (0, due_ms, timer[2]), (name, due_ms)
 
     def park(self, number: int) -> None:
         """Keep a timer from running until its command is edited."""

@@ -86,6 +86,7 @@ class Evaluation:
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
         self.timers.backlog = self.timers.without_due = None
         self.timers.postponed.clear()
+        self.timers.waiting.clear()
         self.timers.metrics = None
         self.timers.failures.clear()
         self.runs: list[Run] = []

@@ -28,12 +28,14 @@ from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.scope import OwnRows
+from dengine_sm.application._model.waiting_jobs import WaitingJobs
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_metadata import Notes, outcomes_of
 from dengine_sm.application._runtime.effects import NO_ENTRY, Effect, Progress
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.watchdog import Watchdog
+from dengine_sm.application.failures import SchemaError, outdated
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._closable import ClosableView
 from dengine_sm.storage._machine import Storage
@@ -91,6 +93,9 @@ class ApplicationState(ReadableState):
         self.has_neglected_tasks = False
         """Whether such a node has seen that no other one takes the due tasks."""
         self.waiting_tasks: dict[Any, str] = {}
+        self.waiting_timers: dict[int, tuple[str, int]] = {}
+        """Command and due time of the timers that this code cannot run, by their numbers."""
+        self.waiting_counts = {"tasks": WaitingJobs(), "timers": WaitingJobs()}
         self.watched: dict[bytes, bytes | None] = {}
         """The rows that a node asks for after every chunk."""
         self.on_tasks: Callable[[], None] = lambda: None

@@ -1,0 +1,36 @@
+"""Counts the tasks or timers that wait for other code, at a cost that suits a health check."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+_CHECKS = 1000
+"""How many jobs one status looks up. If more wait, the next status goes on with the others."""
+
+
+class WaitingJobs:
+    """Remembers which of the jobs that a node has set aside were cancelled, or ran elsewhere."""
+
+    def __init__(self) -> None:
+        self._gone: set[Any] = set()
+        self._next = 0
+
+    def describe(
+        self, names: Mapping[Any, str], still_waits: Callable[[Any], bool], total: int
+    ) -> dict[str, Any]:
+        """Return their names and count for the status; nothing if none waits.
+
+        Args:
+            names: of the jobs that were set aside, by their keys.
+            still_waits: looks a key up in the present state.
+            total: the number of all jobs of this kind.
+        """
+        start = self._next if self._next < len(names) else 0
+        checked = {*[*names][start : start + _CHECKS]}
+        gone = (self._gone - checked) | {key for key in checked if not still_waits(key)}
+        self._gone, self._next = gone & names.keys(), start + _CHECKS
+        left = [name for key, name in names.items() if key not in gone]
+        if not (count := min(len(left), total)):
+            return {}
+        return {"waiting_for_code": ", ".join(sorted({*left})), "waiting_count": count}
