@@ -78,6 +78,8 @@ class Rounds:
         """What is reported, and the known end of the branch."""
         self.refusal = ""
         """Why the directory may not write the backup; no retry changes that."""
+        self._has_handed_over = False
+        """Whether the next instance gets every commit, as far as this one can tell."""
         self._errors: dict[str, str] = {}
         """Why the "log" is not shipped, the "upkeep" has failed, or there is a "loss"."""
         self.is_stopping = False
@@ -174,7 +176,7 @@ class Rounds:
 
     def give_up(self, error: OtherWriterError) -> NoReturn:
         """End the shipping for good."""
-        logger.error("%s", error)
+        logger.log(logging.INFO if self._has_handed_over else logging.ERROR, "%s", error)
         self.refusal = str(error)
         with suppress(StorageError):
             self._remember(refusal=self.refusal)
@@ -241,6 +243,9 @@ class Rounds:
                 "restored an earlier position, it has not waited, and the rest is lost"
             )
             logger.warning(text, self.note.target, writer.end)
+            with suppress(StorageError):
+                successor = writer.successor()
+                self._has_handed_over = successor is None or successor.fork == writer.end
 
     def _close(self, writer: BranchWriter, gate: Gate) -> None:
         """Refuse further commands, ship the rest, and create the closing object."""

@@ -100,7 +100,7 @@ class Schedule:
         def while_awaited(request: Callable[[], T]) -> T:
             rounds.require_wanted()
             # A late snapshot could contradict the state from which the successor has answered.
-            if writer.is_succeeded():
+            if writer.successor():
                 raise TimeoutError("the next instance has not waited for it")
             return request()
 

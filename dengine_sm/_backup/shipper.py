@@ -154,7 +154,7 @@ class Shipper:
             self._node, note, lambda: self._opened(note), self._clock, self._section.interval_s
         )
         rounds.refusal = decide(note, None, place=place).reason
-        if rounds.refusal:
+        if rounds.refusal and self._node.gate is None:  # a gate refuses the start instead
             logger.error("%s: no backup is made: %s", path, rounds.refusal)
         self._schedule = Schedule(self._node, rounds, self._clock)
 

@@ -248,14 +248,14 @@ class BranchWriter:
         self._target.delete(layout.saving_name(self.branch.number, self.end))
         self.is_saving = False
 
-    def is_succeeded(self) -> bool:
-        """Tell whether another directory has opened its branch, and not only a fence."""
+    def successor(self) -> Branch | None:
+        """Return the branch that another directory has opened; a fence is none."""
         number = self.branch.number + 1
         with suppress(ObjectMissingError):
-            while layout.read_branch(self._target, number).is_fence:
+            while (branch := layout.read_branch(self._target, number)).is_fence:
                 number += 1
-            return True
-        return False
+            return branch
+        return None
 
     def drop_old_marks(self) -> None:
         """Make a second writer of the branch look for its place again."""

@@ -65,7 +65,7 @@ class BaseConnection:
         self._require_node("status")
         dispatcher = self._dispatcher()
         router, limit_s = dispatcher.router, self._probe_s
-        return dispatcher.run(router.probe(router.client.status, limit_s), limit_s)
+        return dispatcher.run(router.probe(router.status, limit_s), limit_s)
 
     def _dispatcher(self) -> Dispatcher:
         return self._opener.dispatcher()
@@ -136,7 +136,12 @@ class BlockingBase(BaseConnection):
         return self._scrape()
 
     def status(self) -> dict[str, Any]:
-        """Return the node's status, as `Client.status` does; raise `ClientError` after 2 s."""
+        """Return the node's status, as `Client.status` does; a health check tests its `ready`.
+
+        Raises:
+            ClientError: no node has answered within 2 s.
+            DEngineError: why this process cannot start the node.
+        """
         return self._status()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import cast
+from typing import Any, cast
 
 from dengine_sm._base.call_errors import lasting_like
 from dengine_sm._base.loop_guard import cancel_all
@@ -53,6 +53,8 @@ class CustomRouter(Router):
         self.queue = CommandQueue(hosting, self.timeout_s)
         self.asked_host: CodeFingerprint | None = None
         """The other process to which the election has last let a query go."""
+        self._accepting_host: CodeFingerprint | None = None
+        """The process with another version that has last given a status call a session."""
         self._has_own_log = hosting is not None and hosting.directory.has_own_log
         path = "" if hosting is None else str(hosting.directory.command_socket)
         self._socket = CommandClient(path, self.timeout_s)
@@ -73,6 +75,19 @@ class CustomRouter(Router):
 
     def _has_calls(self) -> bool:
         return super()._has_calls() or not self.queue.is_idle
+
+    async def status(self) -> dict[str, Any]:
+        """Return the node's status; not ready if the node takes no command of this version."""
+        status = await super().status()
+        host = self.hosting.own.host if self.hosting else None
+        is_other = host is not None and host.modules.get(FORMAT) != self._format
+        if status["ready"] and is_other and host != self._accepting_host:
+            try:
+                await self._open_sessions(self._route_commands(True), 1)
+            except DEngineError as exc:
+                return status | {"ready": False, "problem": str(exc)}
+            self._accepting_host = host
+        return status
 
     async def _send(self, calls: list[Call]) -> Outcomes:
         """Make one attempt at a batch; each one may find another host."""

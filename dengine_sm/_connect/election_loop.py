@@ -38,7 +38,13 @@ from dengine_sm._connect.serving import NodeRunner
 from dengine_sm._connect.start_failures import StartFailures
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm._simple.thread import OWNER
-from dengine_sm.errors import ConfigError, NotRunningError, StorageLockedError, UpgradeRequiredError
+from dengine_sm.errors import (
+    CommitLogError,
+    ConfigError,
+    NotRunningError,
+    StorageLockedError,
+    UpgradeRequiredError,
+)
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._header import own_log_hint
 from dengine_sm.node._directory import DataDirectory
@@ -168,7 +174,11 @@ class ElectionLoop:
         # Log each failure once, not each attempt. The node has logged a failed command.
         is_abandoned = self._is_closing and isinstance(error, NotRunningError)
         if not (is_abandoned or failed_command(error)) and str(error) != str(hosting.own.failure):
-            logger.error("%s: cannot host the node: %s", hosting.directory.path, error)
+            # The other workers of a replaced instance try when its primary worker stops.
+            is_refused = isinstance(error, CommitLogError) and error.is_lasting
+            is_replaced = is_refused and hosting.directory.config.backup.auto_restore
+            level = logging.WARNING if is_replaced and hosting.met else logging.ERROR
+            logger.log(level, "%s: cannot host the node: %s", hosting.directory.path, error)
         hosting.end_preparation()
         hosting.report(Failed(error))
         hosting.expects_host_until_ms = -math.inf

@@ -17,6 +17,9 @@ from dengine_sm.cli._target import Use, json_option
 def status(ask: Ask, as_json: bool) -> None:
     """Describe a node; of a shared log, also its live nodes; of a stopped node, its data.
 
+    `ready` says whether the node should get traffic, and `problem` why not. If the command reads
+    only the data, `ready` is false, or null while nodes run that it has not asked.
+
     For a URL, `shared_log.nodes` lists the live nodes. If the command reads the log without a node,
     `snapshot` is the newest published one, and `state_bytes` is an estimate of the state in memory.
     For a stopped directory or a backup, it prints only the fields about the data, and `running`.
@@ -44,16 +47,24 @@ def _status(ask: Ask) -> dict[str, Any]:
     try:
         found = ask(lambda client: client.status(), lambda data: data.status())
     except MissingCodeError as exc:
-        return _node_or_offline.describe(ask.target, exc.format)
+        return _unasked(_node_or_offline.describe(ask.target, exc.format))
     if found["machine"]:
         found["machine"] = _node_or_offline.with_starting_nodes(found["machine"], ask.target)
     if ask.has_read_copy:
-        return _node_or_offline.of_copy(found, ask.target.data())
+        return _unasked(_node_or_offline.of_copy(found, ask.target.data()))
     if ask.has_started_node:  # it has read the log only from the newest snapshot on
         found["shared_log"] = (
             _node_or_offline.describe(ask.target, "")["shared_log"] | found["shared_log"]
         )
-    return _node_or_offline.without_visitor(found)
+    found = _node_or_offline.without_visitor(found)
+    return _unasked(found) if ask.has_started_node or found["ready"] is None else found
+
+
+def _unasked(found: dict[str, Any]) -> dict[str, Any]:
+    """Set the readiness in a status that no node of the service has answered."""
+    has_node = log.get("nodes", True) if (log := found.get("shared_log")) else found["running"]
+    ready, problem = (None, None) if has_node else (False, "no node runs on this data")
+    return found | {"ready": ready, "problem": problem}
 
 
 def _progress_line(check: dict[str, Any]) -> str:

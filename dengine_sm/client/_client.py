@@ -503,7 +503,7 @@ class Client:
     # The node
 
     async def status(self) -> dict[str, Any]:
-        """Return the node's status."""
+        """Return the node's status; `ready` is the verdict of `/readyz`, `problem` its reason."""
         status = await self._call(node_pb.StatusRequest(), node_pb.StatusResponse, writes=False)
         newest = _log_id(status.snapshot.last_included)
         is_recent = status.HasField("last_log_id")  # servers before 0.2 do not send it
@@ -511,6 +511,8 @@ class Client:
             "name": status.name,
             "backend": status.backend,
             "running": status.running,
+            "ready": status.ready if status.HasField("ready") else await self._infer_ready(status),
+            "problem": status.problem or None,
             "last_applied": attrs.asdict(_log_id(status.last_applied)),
             "commit_index": status.commit_index,
             "first_index": status.first_index,
@@ -526,6 +528,16 @@ class Client:
             "shared_log": json.loads(status.shared_log_json or "null"),
             "machine": json.loads(status.machine_json or "null"),
         }
+
+    async def _infer_ready(self, status: node_pb.StatusResponse) -> bool:
+        """Read the verdict of a server up to 0.6.0 from its metrics, if it serves them here."""
+        if not status.running or json.loads(status.shared_log_json or "{}").get("cut_off"):
+            return False
+        try:
+            got = await self._call(node_pb.MetricsRequest(), node_pb.MetricsResponse, writes=False)
+        except ClientError as exc:
+            return exc.code in ("UNIMPLEMENTED", "PERMISSION_DENIED")  # the method is unknown
+        return "\netcd_server_has_leader 1" in got.text
 
     async def take_snapshot(self, *, timeout_s: float | None = None) -> SnapshotMetadata:
         """Take a snapshot now; `timeout_s` overrides the client's."""

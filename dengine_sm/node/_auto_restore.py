@@ -213,5 +213,6 @@ class Fence:
         return CommitLogError(
             f"this instance has lost its backup {status.target}, so it accepts no writes "
             "(backup.auto_restore). To go on from the backup's state, stop it, move "
-            f"{self._path} aside, and start it again. The cause: {cause}"
+            f"{self._path} aside, and start it again. The cause: {cause}",
+            is_lasting=True,
         )

@@ -160,7 +160,7 @@ class NodeCore:
         self._has_taken_over = False
         if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
             self._fence = Fence(self.log, lambda: self.shipper, self.directory.path, self._end_jobs)
-        self.proposer = Proposer(cast("CommitLog", self._fence or self.log))
+        self.proposer = Proposer(cast("CommitLog", self._fence or self.log), self.is_replaced)
         self.committer: Committer | None = None
         self._runner: TaskRunner | None = None
         self.front: Proposer | Committer = self.proposer
@@ -339,7 +339,7 @@ class NodeCore:
         if self._fence is not None:
             self._fence.check()  # it may have been taken over while no node ran here
             self._start_tasks()
-            self._spawn(self._stand_down_when_displaced(self._fence))
+            self._spawn(self._stand_down_when_displaced())
         if has_upgraded:
             with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
                 await asyncio.wait_for(self.shipper.flush(), _ANSWER_S)
@@ -392,12 +392,14 @@ class NodeCore:
         await core.start()
         await core.stop()
 
-    async def _stand_down_when_displaced(self, fence: Fence) -> None:
-        """Run no more jobs, and report not ready. After an exit, a restart would take over."""
-        while not fence.is_refusing:  # noqa: ASYNC110 - a thread sets it
+    def is_replaced(self) -> bool:
+        """Tell whether another instance has taken over, under `auto_restore`."""
+        return self._fence is not None and self._fence.is_refusing
+
+    async def _stand_down_when_displaced(self) -> None:
+        """Run no more jobs, but keep running. After an exit, a restart would take over."""
+        while not self.is_replaced():  # noqa: ASYNC110 - a thread sets it
             await asyncio.sleep(_DISPLACED_POLL_S)
-        with suppress(DEngineError):  # a refused append shows in the readiness
-            await self.proposer.propose(b"")
         await self._end_jobs(0)
 
     async def _end_jobs(self, grace_s: float) -> None:

@@ -44,10 +44,11 @@ class Proposer:
 
     Args:
         log: open before `run`.
+        is_replaced: tells whether another instance has taken over, which the backup reports.
     """
 
-    def __init__(self, log: CommitLog) -> None:
-        self._log = log
+    def __init__(self, log: CommitLog, is_replaced: Callable[[], bool] = lambda: False) -> None:
+        self._log, self._is_replaced = log, is_replaced
         self._max_bytes = _MAX_BATCH_BYTES
         self.queues = (_Queue(), _Queue())
         """The queue for small commands, and the one for large commands."""
@@ -192,9 +193,23 @@ class Proposer:
         if self.is_log_refusing != (refusal is not None):
             self.is_log_refusing = refusal is not None
             if refusal is not None:
-                logger.error("commands are refused: %s", refusal)
+                level = logging.INFO if self._is_replaced() else logging.ERROR
+                logger.log(level, "commands are refused: %s", refusal)
             else:
                 logger.info("commands are committed again")
+
+    def recheck_log(self) -> None:
+        """Try a refusing log with an empty entry, since a node that is not ready gets no command.
+
+        Any thread may call this.
+        """
+
+        def submit() -> None:
+            if self.is_log_refusing and self.is_accepting and not self.pending:
+                self.submit(b"").add_done_callback(asyncio.Future.exception)
+
+        if self._loop and self.is_log_refusing and self.is_accepting and not self._is_replaced():
+            self._loop.call_soon_threadsafe(submit)
 
     def resolve(self, batch: Batch, results: Sequence[ApplyResult]) -> None:
         """Hand the results of a batch to its callers."""

@@ -15,6 +15,7 @@ from dengine_sm._base.histogram import Durations
 from dengine_sm._loader.source import as_machine_sees
 from dengine_sm.contract import LogId, ReadConsistency, SnapshotMetadata
 from dengine_sm.errors import DEngineError
+from dengine_sm.node import _readiness
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
 from dengine_sm.node._process_notes import replica_warnings, with_live_checks, with_local_checks
@@ -55,6 +56,9 @@ class NodeStatus(_Counted):
     """How the replicas differed when their snapshots were last compared; else empty."""
     replay_difference: str = attrs.field(default="", eq=False)
     """Names the first entry that a custom machine has replayed with another answer; else empty."""
+    ready: bool = attrs.field(default=False, eq=False)
+    """Whether the node should get traffic. Unlike `/readyz`, this does not wait for the log, so
+    it shows an outage after some seconds, and the end of a refusal in a later status."""
 
 
 @attrs.frozen
@@ -161,10 +165,7 @@ class StatusMethods:
         Raises:
             DEngineError: why the node is not ready.
         """
-        await self._core.reads.barrier()
-        await self._core.applier.wait_applied(0)
-        if self._core.proposer.is_log_refusing or not self._core.proposer.is_accepting:
-            await self._core.proposer.propose(b"")
+        await _readiness.wait_ready(self._core)
 
     def statistics(self) -> NodeStatistics:
         """Return what was counted since the node was started."""
@@ -204,6 +205,8 @@ class StatusMethods:
             backup=core.shipper.status(),
             divergence=core.log_abilities.divergence,
             replay_difference=core.manager.answers.difference if core.manager.answers else "",
+            ready=_readiness.seems_ready(core),
         )
+        core.proposer.recheck_log()
         object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())
         return status

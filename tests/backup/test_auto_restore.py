@@ -24,7 +24,6 @@ from dengine_sm.application import SchemaError
 from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.config import BackupSection, HistorySection, LogSection, NodeSection
 from dengine_sm.errors import (
-    ClientError,
     CommitLogError,
     ConfigError,
     DataLossError,
@@ -245,7 +244,7 @@ async def test_a_displaced_instance_accepts_no_writes_and_is_not_ready():
         await count_up(old)
         await core_of(old).shipper.flush()
         async with node_on("new") as new:
-            await until_async(lambda: core_of(old).proposer.is_log_refusing)
+            await until_async(lambda: not old.status().ready)
 
             with pytest.raises(CommitLogError, match="has lost its backup"):
                 await count_up(old)
@@ -346,20 +345,6 @@ def test_a_killed_restore_is_repeated_and_never_served(records):
         assert shop.query(Shop.count) == 2
 
     cli("verify", "--target", "backup")
-
-
-@slow
-def test_a_connection_stops_writing_when_another_process_takes_over():
-    with connect(Shop, file_for("old"), timeout_s=1) as old:
-        old.execute(Shop.place, "chair")
-        until(lambda: not old.status()["backup"]["lag_entries"])
-
-        assert worker(file_for("new")).communicate()[0] == "2\n"
-        until(lambda: old.status()["backup"]["error"])
-
-        with pytest.raises(ClientError, match="has lost its backup"):
-            old.execute(Shop.place, "table")
-        assert old.query(Shop.count) == 1
 
 
 @slow

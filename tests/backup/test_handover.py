@@ -28,9 +28,10 @@ from backup.test_auto_restore import (
 from support import counter
 from support.cli import cli, cli_async
 from support.polling import until, until_async
+from support.sums import Sum
 from support.wallets import Wallet, total, wallet
 
-from dengine_sm import Machine, Survives, after_commit, command, connect, task
+from dengine_sm import ClientError, Machine, Survives, after_commit, command, connect, task
 from dengine_sm._backup import layout, takeover
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm.config import BackupSection, ServerSection
@@ -110,6 +111,48 @@ async def test_the_new_instance_has_every_acknowledged_command(machine, write):
 
             fork = layout.read_branch(DirectoryTarget(Path("backup")), 3).fork
             assert old.last_applied.index == fork <= new.last_applied.index
+
+
+def errors_in(caplog):
+    return [one.getMessage() for one in caplog.records if one.levelname == "ERROR"]
+
+
+@pytest.mark.parametrize(
+    ("machine", "call", "question"),
+    [(Shop, (Shop.place, "chair"), Shop.count), (Sum, [b"add 1"], b"total")],
+    ids=["Machine", "custom"],
+)
+def test_each_worker_of_a_replaced_instance_says_so_at_once(machine, call, question, caplog):
+    first, second, new = (
+        connect(machine, file_for(disk), timeout_s=3600) for disk in ("old", "old", "new")
+    )
+    with first.serve(), second.serve():
+        second.execute(*call)
+        assert [one.status()["ready"] for one in (first, second)] == [True, True]
+        with new.serve():
+            for old in (first, second):
+                status = old.status()
+                assert (status["ready"], status["running"]) == (False, True)
+                assert "has lost its backup" in status["problem"]
+                with pytest.raises(ClientError, match="has lost its backup") as refused:
+                    old.execute(*call)
+                assert (refused.value.outcome_known, refused.value.is_lasting) == (True, True)
+                assert int(old.query(question)) == 1
+            assert (new.status()["ready"], int(new.execute(*call))) == (True, 2)
+        first.close()
+        until(lambda: "cannot host the node" in caplog.text)
+
+    assert errors_in(caplog) == []
+
+
+async def test_a_handover_that_comes_too_late_is_an_error(clocks, monkeypatch, caplog):
+    clocks.pause_s = None
+    monkeypatch.setattr(takeover, "handover_s", lambda _: 0)
+    async with node_on("old") as old:
+        await count_up(old)
+        assert await life(node_on("new")) == 1
+
+    assert "has taken this backup over" in str(errors_in(caplog))
 
 
 async def test_a_machine_given_as_an_instance_is_refilled_after_the_trial():

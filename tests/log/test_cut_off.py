@@ -267,6 +267,13 @@ async def test_pages_tell_the_cause_until_the_log_is_back(cluster_of):
         assert await get("/readyz") == (503, cause + "\n")
         assert await get("/livez") == (200, "ok\n")
         assert json.loads((await get("/status"))[1])["problem"] == cause
+        assert [one.status().ready for one in cluster.nodes] == [False, True]
+        for address, expected in zip(
+            cluster.addresses, [(False, cause), (True, None)], strict=True
+        ):
+            async with Client(address) as client:
+                status = await client.status()
+            assert (status["ready"], status["problem"]) == expected
         assert "dengine_sm_cut_off 1.0" in (await get("/metrics"))[1]
         await cluster.cut(False)
         assert "dengine_sm_cut_off 0.0" in (await get("/metrics"))[1]

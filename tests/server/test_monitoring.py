@@ -16,8 +16,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from support.browser import page_in_browser
 from support.disk import Disk
 from support.nodes import node_on
+from support.polling import until_async
 from support.wallets import crash, node_of, wallet
 
+from dengine_sm.client import Client
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown, StorageError
 from dengine_sm.kv import Put, encode_command
@@ -109,6 +111,28 @@ async def test_a_node_with_a_full_disk_is_not_ready_until_there_is_room(tmp_path
             assert await get(port, "/livez") == (200, "ok\n")
             disk.refuse(0, 0)
             assert await get(port, "/readyz") == (200, "ok\n")
+
+
+async def test_every_status_has_the_verdict_of_readyz(tmp_path: Path) -> None:
+    async def verdicts() -> set[bool]:
+        page = json.loads((await Monitoring(node)("GET", "/status", {}, b""))[2])
+        return {node.status().ready, page["ready"], (await client.status())["ready"]}
+
+    async with (
+        node_on(tmp_path) as node,
+        NodeServer(node, listen="127.0.0.1:0") as server,
+        Client(server.address) as client,
+    ):
+        assert await verdicts() == {True}
+        with (disk := Disk(tmp_path)):
+            disk.refuse(errno.ENOSPC, 0)
+            with pytest.raises(CommitLogError):
+                await node.propose(PUT)
+            assert await verdicts() == {False}
+            await until_async(lambda: not node.statistics().pending)
+        await until_async(lambda: node.status().ready, "readiness without any command")
+        assert await verdicts() == {True}
+    assert not node.status().ready
 
 
 async def test_a_node_that_has_failed_is_neither_ready_nor_alive(

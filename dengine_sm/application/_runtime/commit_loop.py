@@ -143,6 +143,10 @@ class Evaluator:
             request.began_s = time.perf_counter()
         return request
 
+    def why_outdated(self) -> str | None:
+        """Tell the node's readiness check why newer code has replaced this one, if it has."""
+        return self._state().why_outdated()
+
     def idle_s(self) -> float:
         """Return the time after which there is maintenance to commit."""
         return _MAINTENANCE_S if self._has_maintenance() else self._deployer.idle_s()

@@ -161,6 +161,16 @@ class ApplicationState(ReadableState):
 
     # Deploying
 
+    def why_outdated(self) -> str | None:
+        """Return the refusal that every call gets if this code cannot read the schema in force."""
+        if self.schema_row is not None and self.schema_row not in self._bindings:
+            try:
+                with self.pinned() as rows, self.errors("read"):
+                    self.bind(rows)
+            except SchemaError as exc:
+                return str(outdated(exc))
+        return None
+
     @contextmanager
     def rehearsing(self) -> Iterator[Callable[[Target, Report], None]]:
         """Pin the rows; yield what checks a deploy on them, in any thread, until the block ends."""

@@ -332,6 +332,9 @@ async def test_clients_leave_a_node_that_lacks_the_version_in_force(start, monke
         new = await start("new", newer)
         await old.wait_ready()
 
+        assert (old.status().ready, new.status().ready) == (False, True)
+        async with Client(first.address) as client:
+            assert "this node runs outdated code" in (await client.status())["problem"]
         for ask in (old.query(Notes.all), old.execute(Notes.add, "refused")):
             with pytest.raises(NotRunningError, match="this node runs outdated code"):
                 await ask

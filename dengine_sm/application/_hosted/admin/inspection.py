@@ -64,6 +64,8 @@ class Inspection:
             "name": VISITOR,
             "backend": self._backend,
             "running": True,
+            "ready": None,
+            "problem": None,
             **position,
             "first_index": log.oldest.index + 1,
             "last_log_id": {"term": log.term, "index": last.index},

@@ -1,0 +1,77 @@
+"""`ready` in the status of a connection, and of the command line."""
+
+import inspect
+import shutil
+import subprocess
+
+import pytest
+from connect.test_urls import url as url
+from releases.processes import Release
+from support.applications import Inventory
+from support.cli import cli_json
+from support.polling import until
+from support.sums import Hundreds, Sum
+from support.variants import spread
+
+from dengine_sm import connect, connect_async
+from dengine_sm.config import BackupSection
+
+OLD_WORKER = """
+import sys
+from dengine_sm import connect
+from dengine_sm.config import BackupSection
+sys.path.append(".")
+from sums import Sum
+
+with connect(Sum, "old/", backup=BackupSection("backup", auto_restore=True)).serve() as old:
+    print("ready" in old.status(), flush=True)
+    sys.stdin.read()
+"""
+
+
+class Strict(Hundreds, strict=True):
+    pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("machine", "is_url"), spread([Sum, Inventory], [False, True]))
+def test_the_command_line_calls_only_a_service_ready(machine, is_url, url, tmp_path):
+    def ready(**env):
+        return cli_json("status", "--target", where, env=env)[0]["ready"]
+
+    with connect(machine, where := url if is_url else tmp_path / "data").serve():
+        assert ready() is True
+        if is_url:
+            assert ready(DENGINE_SM_CACHE_DIR=str(tmp_path / "elsewhere")) is None
+
+    assert not ready() if is_url else ready() is False  # a log lists a stopped node for a while
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("newer", "is_ready"), [(Hundreds, True), (Strict, False)])
+async def test_an_old_worker_is_ready_while_its_commands_are_taken(newer, is_ready, tmp_path):
+    old, new = connect_async(Sum, tmp_path), connect_async(newer, tmp_path)
+    async with old.serve(), new.serve():
+        assert await old.query(b"code") == b"sum/2"
+
+        first, second = await old.status(), await old.status()
+
+        assert first["ready"] is second["ready"] is is_ready
+        assert is_ready or "needs the upgrade" in first["problem"]
+        assert (await new.status())["ready"]
+
+
+@pytest.mark.slow
+def test_beside_a_primary_worker_of_0_6_0(tmp_path, tmp_path_factory, monkeypatch):
+    release = Release.from_history(tmp_path_factory.mktemp("release"), "637d940")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "backup").mkdir()
+    shutil.copy(inspect.getfile(Sum), tmp_path)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([*release.python, "-c", OLD_WORKER], **pipes) as primary:
+        assert primary.stdout.readline() == b"False\n"
+        with connect(Sum, "old/", host=False) as worker:
+            assert worker.status()["ready"] is True
+
+            with connect(Sum, "new/", backup=BackupSection("backup", auto_restore=True)).serve():
+                until(lambda: worker.status()["ready"] is False)
