@@ -1,14 +1,14 @@
 """The shop in FastAPI. In `examples/`, run `uvicorn tickets.api:app --workers 3`."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Annotated
 
 from fastapi import FastAPI, Header, Request
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel
 
-from dengine_sm import ClientError, Rejected, connect_async
+from dengine_sm import ClientError, DEngineError, Rejected, connect_async
 from tickets.shop import DATA, Booking, Shop, Ticket, status_of
 
 shop = connect_async(Shop, DATA)
@@ -50,6 +50,15 @@ async def tickets_of(email: str, after: str | None = None) -> Tickets:
     """List a customer's tickets, newest first."""
     page = await shop.query(Shop.tickets_of, email, after)
     return Tickets(tickets=[ticket for _, ticket in page.items], cursor=page.cursor)
+
+
+@app.get("/ready")
+async def ready() -> JSONResponse:
+    """Tell a load balancer whether to send requests here."""
+    with suppress(DEngineError):
+        if (await shop.status())["ready"]:
+            return JSONResponse({"ready": True})
+    return JSONResponse({"ready": False}, 503)
 
 
 @app.exception_handler(Rejected)

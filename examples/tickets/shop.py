@@ -2,6 +2,7 @@
 
 import os
 from datetime import date, datetime
+from hashlib import sha256
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
@@ -19,7 +20,6 @@ from dengine_sm import (
     after_commit,
     command,
     cron,
-    current_task,
     query,
     table,
     task,
@@ -38,6 +38,10 @@ class Booking(BaseModel):
     show: date
     seat: int = Field(ge=1, le=SEATS)
     email: str = Field(max_length=254, pattern=r"^[^@\s]+@[^@\s]+$")
+
+    def key(self) -> str:
+        """Identify the sale to other services. A restore can change task ids and ticket numbers."""
+        return sha256(f"{self.show} {self.seat} {self.email}".encode()).hexdigest()
 
 
 class Ticket(Booking):
@@ -68,7 +72,7 @@ class Shop(Machine, strict=True, needs_serve=True):
             self.tickets[ticket.number] = ticket
         except UniqueViolation:
             raise SeatTaken(f"seat {booking.seat} is taken") from None
-        after_commit(send_receipt, ticket.email, ticket.number)
+        after_commit(send_receipt, ticket.key(), ticket.email, ticket.number)
         return ticket
 
     @cron("0 9 * * *", zone=ZONE)
@@ -77,7 +81,7 @@ class Shop(Machine, strict=True, needs_serve=True):
         """Write to the holders of today's tickets."""
         today = self.now.astimezone(ZoneInfo(ZONE)).date()
         for ticket in self.tickets.index("show", "seat").find(today).values():
-            after_commit(send_reminder, ticket.email, ticket.number)
+            after_commit(send_reminder, ticket.key(), ticket.email, ticket.number)
 
     @query
     def ticket(self, number: int) -> Ticket:
@@ -93,15 +97,15 @@ class Shop(Machine, strict=True, needs_serve=True):
 
 
 @task
-def send_receipt(email: str, number: int) -> None:
-    """Send a receipt; a repetition has the same id, so it is delivered once."""
-    deliver(current_task().id, email, number)
+def send_receipt(key: str, email: str, number: int) -> None:
+    """Send a receipt; a repetition has the same key, so it is delivered once."""
+    deliver(f"receipt-{key}", email, number)
 
 
 @task
-def send_reminder(email: str, number: int) -> None:
+def send_reminder(key: str, email: str, number: int) -> None:
     """Send a reminder on the day of the show."""
-    deliver(current_task().id, email, number, "The show is today.")
+    deliver(f"reminder-{key}", email, number, "The show is today.")
 
 
 def deliver(message_id: str, email: str, number: int, body: str = "Enjoy the show.") -> None:

@@ -38,6 +38,10 @@ async def book(client: httpx.AsyncClient, key: str, seat: int = 7) -> httpx.Resp
     return await client.post("/tickets", json=booking, headers={"Idempotency-Key": key})
 
 
+async def test_the_shop_is_ready(client: httpx.AsyncClient) -> None:
+    assert (await client.get("/ready")).status_code == 200
+
+
 async def test_a_repeated_request_gets_the_same_ticket(client: httpx.AsyncClient) -> None:
     first, second = await book(client, "a"), await book(client, "a")
 

@@ -27,6 +27,20 @@ def test_only_the_first_buyer_of_a_seat_gets_a_receipt(
     assert receipt.read_text().startswith("To: first@example.org\nSubject: Ticket 1\n")
 
 
+def test_a_sale_that_is_repeated_after_a_restore_gets_no_second_receipt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tickets.shop.MAIL", tmp_path)
+
+    for seats in ([7], [8, 7], [9]):  # each restore has lost all sales
+        shop = Shop()
+        for seat in seats:
+            shop.book(Booking(show=SHOW, seat=seat, email="buyer@example.org"))
+        run_tasks(shop)
+
+    assert len([*tmp_path.iterdir()]) == 3
+
+
 @pytest.mark.slow
 class TestShop(MachineTests):
     machine = Shop
