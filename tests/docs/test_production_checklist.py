@@ -1,51 +1,283 @@
-"""The production checklist of a custom state machine works on PostgreSQL."""
+"""Each production checklist, as printed, keeps a service up; `-s` shows the failed requests."""
 
 import importlib
 import os
 import re
 import shlex
+import shutil
+import subprocess
 import sys
-import uuid
+from datetime import date, timedelta
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
-from support.cli import cli
+from support.cli import cli, cli_json
+from support.gunicorn_service import SLOW_START, Service
+from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
-from dengine_sm import connect
+from dengine_sm import DataLossError, connect
 
-PAGE = (Path(__file__).parents[2] / "docs/plugins/write-a-state-machine.md").read_text()
-CHECKLIST = PAGE.partition("## Go to production")[2].partition("\n## ")[0]
+DOCS = Path(__file__).parents[2] / "docs"
+SHOP, WALLET = "applications/web-service.md", "plugins/write-a-state-machine.md"
+
+SUBSCRIPTION = """
+    has_month_ended: bool = False
+
+    @command
+    def end_month(self) -> None:
+        self.has_month_ended = True
+
+    @command
+    def renew(self) -> None:
+        if self.has_month_ended:
+            self.book(Booking(show=date(2029, 1, 1), seat=1, email="subscriber"))
+        else:
+            self.call_later(timedelta(seconds=0.2), Shop.renew)
+"""
+SHOP_ROUTES = """
+@app.get("/worker")
+async def worker():
+    return os.getpid()
+
+@app.get("/metrics")
+async def metrics():
+    return {metrics}
+
+@app.post("/commands/{{name}}")
+async def run(name: str):
+    return [await shop.execute(getattr(Shop, name))]
+"""
+WALLET_APP = """
+import json
+from dengine_sm import ClientError, UpgradeRequiredError, connect
+from wallet import Wallet
+{settings}
+ROUTES = {{
+    "/pay": lambda: int(wallet.execute(b"1")),
+    "/ready": lambda: {ready},
+    "/metrics": lambda: {metrics},
+    "/worker": os.getpid,
+}}
+
+def app(environ, respond):
+    try:
+        answer = ROUTES[environ["PATH_INFO"]]()
+    except (ClientError, UpgradeRequiredError) as error:
+        answer = print(error)
+    respond("200 OK" if answer else "503 Unavailable", [])
+    return [json.dumps(answer).encode()]
+"""
 
 
-@pytest.fixture
-def wallet_class(tmp_path, monkeypatch, postgres_dsn):  # noqa: F811 - the fixture
-    (tmp_path / "wallet.py").write_text(re.findall(r"```python\n(.*?)```", PAGE, re.S)[0])
+class Guide:
+    """The code and the commands of a page, and which of its commands have not run yet."""
+
+    def __init__(self, name, first_heading):
+        self.page = (DOCS / name).read_text()
+        self.text = self.page.partition(first_heading)[2].partition("## Ship it")[0]
+        self.blocks = re.findall(r"^```python\n(.*?)^```", self.page, re.S | re.M)
+        self.timeout_s = int(re.search(r"timeout_s=(\d+)", self.page)[1])
+        self._lines = re.findall(
+            r"(?:dengine-sm \w+|kill|mkdir|gunicorn main:app) [^`\n]+", self.text
+        )
+        self.unused = {*self._lines}
+
+    def line(self, start):
+        [line] = [one for one in self._lines if one.removeprefix("dengine-sm ").startswith(start)]
+        self.unused.discard(line)
+        return line
+
+    def code(self, word):
+        return re.search(rf"`([^`\n]*{re.escape(word)}[^`\n]*)`", self.text)[1]
+
+    def run(self, start):
+        """Run a line; one of `dengine-sm` in this process, which saves the imports."""
+        if not (line := self.line(start)).startswith("dengine-sm"):
+            return subprocess.check_output(["sh", "-c", line], text=True)
+        line = re.sub(r'"\$(\w+)"', lambda one: shlex.quote(os.environ[one[1]]), line)
+        return cli(*shlex.split(line)[1:]).stdout
+
+
+def edited(text, old, new):
+    assert text.count(old) == 1
+    return text.replace(old, new)
+
+
+def release(module, text):
+    Path(f"{module}.py").write_text(text)
+    shutil.rmtree("__pycache__", ignore_errors=True)
+    sys.modules.pop(module, None)
+    importlib.invalidate_caches()
+
+
+@pytest.fixture(autouse=True)
+def workplace(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.delitem(sys.modules, "wallet", raising=False)
-    for name in ("DATABASE_URL", "REHEARSAL_URL"):
-        monkeypatch.setenv(name, f"{postgres_dsn}?schema=log_{uuid.uuid4().hex}")
-    yield importlib.import_module("wallet").Wallet
-    sys.modules.pop("wallet", None)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    yield
+    for module in ("main", "wallet"):
+        sys.modules.pop(module, None)
+
+
+def test_there_is_no_other_checklist():
+    pages = [
+        one for one in DOCS.rglob("*.md") if re.search("(?mi)^##.*production", one.read_text())
+    ]
+
+    assert {*pages} == {DOCS / SHOP, DOCS / WALLET}
+
+
+def shop_releases(guide):
+    """Return the page's service with a timer, and a release that adds a field and an index."""
+    tuning = f"import gc; {guide.code('gc.freeze')}; {guide.code('gc.set_threshold')}"
+    in_workers = f"if 'GUNICORN_CMD_ARGS' in os.environ: exec({SLOW_START + tuning!r})\n"
+    first = "from datetime import timedelta\n" + guide.blocks[0] + SUBSCRIPTION + guide.blocks[1]
+    first += in_workers + SHOP_ROUTES.format(metrics=guide.code(".metrics()"))
+    second = edited(first, "max_length=254)\n", "max_length=254)\n    gate: str = 'north'\n")
+    second = edited(second, 'indexes=["email"]', 'indexes=["email", "seat"]')
+    return first, edited(second, "timeout_s=", f"{guide.code('create=')}, timeout_s=")
+
+
+def check_dashboard(guide):
+    line = f"exec {guide.line('dashboard')}"
+    with subprocess.Popen(["sh", "-c", line], stdout=subprocess.PIPE, text=True) as dashboard:
+        try:
+            with urlopen(f"{dashboard.stdout.readline().strip()}status") as page:
+                assert b'"ready": true' in page.read()
+        finally:
+            dashboard.terminate()
 
 
 @pytest.mark.slow
-def test_the_service_starts_and_every_command_works(wallet_class, monkeypatch):
-    monkeypatch.setenv("FIRST_START", "1")
-    names = {"os": os, "connect": connect, "Wallet": wallet_class}
-    exec(re.findall(r"```py\n(.*?)```", CHECKLIST, re.S)[0], names)
-    for amount in (b"1", b"20", b"300"):
-        names["wallet"].execute(amount)
-    names["wallet"].close()
+def test_the_web_service(tmp_path, monkeypatch):
+    def book(number):
+        show, email = date(2030, 1, 1) + timedelta(number), f"buyer-{number}"
+        return service.ask("/tickets", {"show": str(show), "seat": 7, "email": email}, email)
 
-    lines = re.findall(r"^ +dengine-sm (.*)", CHECKLIST, re.M)
-    printed = {line.split()[0]: cli(*shlex.split(line)).stdout for line in lines}
+    def status():
+        return cli_json("status", "--target", data)[0]
 
-    assert (printed["query"].strip(), printed["call"].strip()) == ("321", "326")
-    amounts = re.findall(r"^ *(\d+) .* (\d+)$", printed["history"], re.M)
-    assert [amount for _, amount in amounts] == ["1", "20", "300"]
-    earlier = sum(int(amount) for index, amount in amounts if int(index) <= 4)
-    for copy, total in ((os.environ["REHEARSAL_URL"], 321), ("before/", earlier)):
-        with connect(wallet_class, copy, create=False) as wallet, wallet.serve():
-            assert int(wallet.query(b"total")) == total
+    def receipts():
+        return re.findall(r"message (\S+): you have", service.output)
+
+    def end_month():
+        count = str(receipts()).count("subscriber")
+        assert service.ask("/commands/end_month", True)
+        until(lambda: str(receipts()).count("subscriber") > count, "the timer's task")
+
+    guide = Guide(SHOP, "## Run it with a backup")
+    monkeypatch.setenv("SHOP_DATA", str(data := tmp_path / "srv/data"))
+    monkeypatch.setenv("SHOP_BACKUP", str(backup := tmp_path / "other-disk/shop"))
+    first, second = shop_releases(guide)
+    release("main", first)
+    Path("gunicorn.conf.py").write_text(re.search(r"# gunicorn.conf.py[^`]*", guide.text)[0])
+    guide.run("mkdir")
+    with Service(guide.line("gunicorn")) as service:
+        service.start()
+        service.wait_for_workers(2)
+        assert service.ask("/commands/renew", True)
+        service.step = "deploy"
+        with service.ordering(book):
+            for service.step, code, booted in ("deploy", second, 4), ("rollback", first, 6):
+                release("main", code)
+                guide.run("plan")
+                guide.run("kill")
+                service.wait_for_workers(booted)
+                service.wait_for_orders()
+                [ticket] = service.ask("/tickets?email=buyer-0")["tickets"].values()
+                assert ("gate" in ticket) == (code is second)
+            check_dashboard(guide)
+            assert "dengine_sm_up 1" in service.ask("/metrics")
+            until(lambda: "tasks" not in status()["machine"], "all receipts", interval_s=0.07)
+
+            # The timer and its task run, and the disk dies before the next upload.
+            service.step = "restore"
+            unmounted = backup.rename(tmp_path / "unmounted")
+            end_month()
+            service.wait_for_orders()
+            service.kill()
+            shutil.rmtree(data)
+            unmounted.rename(backup)
+            shop = importlib.import_module("main").Shop
+            with pytest.raises(DataLossError, match="dengine-sm restore"):
+                connect(shop, data, backup=backup).serve()
+            guide.run("restore")
+            with service.starting_slowly(guide.timeout_s):
+                guide.run("verify")
+                cli("restore", backup, "--target", "spare/")
+                with connect(shop, "spare/", readonly=True) as copy:
+                    assert copy.query(shop.tickets_of, "buyer-0").items
+                    assert not copy.query(shop.tickets_of, "subscriber").items
+            service.wait_for_workers(8)
+            service.wait_for_orders()
+            end_month()
+        sold = len(service.answers)
+        assert len({book(one)["number"] for one in range(sold)}) == sold  # lost sales are repeated
+        until(lambda: "tasks" not in status()["machine"], "all receipts", interval_s=0.07)
+
+    assert len(receipts()) > len({*receipts()}) == sold + 1
+    assert ({*+service.failed}, guide.unused) == ({"restore"}, set())
+
+
+def wallet_releases(guide):
+    """Return the page's first version, its changed rule, and the old rule as version 3."""
+    first = guide.blocks[0]
+    limited = re.search(r"class LimitedWallet.*?\n\n\n", guide.page, re.S)[0]
+    third = edited(first, '"wallet/1"', '"wallet/3"; readable_formats = "wallet/1", "wallet/2"')
+    return first, f"{first}{limited}Wallet = LimitedWallet\n", third
+
+
+@pytest.mark.slow
+def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa: F811 - the fixture
+    guide = Guide(WALLET, "## Go to production")
+    for name in ("DATABASE_URL", "REHEARSAL_URL"):
+        monkeypatch.setenv(name, f"{postgres_dsn}?schema={name.lower()}")
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
+    settings = re.search(r"```py\n(.*?)```", guide.text, re.S)[1]
+    calls = {"ready": guide.code(".status()"), "metrics": guide.code(".metrics()")}
+    release("main", SLOW_START + WALLET_APP.format(settings=settings, **calls))
+    first, second, third = wallet_releases(guide)
+    release("wallet", first)
+    with Service(guide.line("gunicorn")) as service:
+        service.start(FIRST_START="1")
+        service.wait_for_workers(2)
+        assert re.search(r"(?mi)^ready +true", guide.run("status"))
+        metrics = {*re.findall(r"(?m)^\w+", service.ask("/metrics"))}
+        assert {*re.findall(r"`(dengine_sm_\w+) ==", guide.text)} <= metrics
+        service.step = "deploy"
+        with service.ordering(lambda _: service.ask("/pay")):
+            service.wait_for_orders()
+            guide.run("backup")
+            for service.step, code, booted in ("deploy", second, 4), ("rollback", third, 6):
+                release("wallet", code)
+                guide.run("verify")
+                guide.run("kill")
+                service.wait_for_workers(booted)
+                service.wait_for_orders()
+
+            service.step, least = "restore", len(service.answers)
+            Path("monday.tar").unlink()
+            guide.run("backup")
+            service.kill()
+            guide.run("cluster seed")
+            until(lambda: service.failed["restore"])
+            paid = len(service.answers)
+            with service.starting_slowly(guide.timeout_s, DATABASE_URL=os.environ["REHEARSAL_URL"]):
+                total = int(guide.run("query"))
+                assert total - paid in (0, 1)  # the kill may have taken an answer
+                assert int(guide.run("call")) == total + 5
+                indexes = re.findall(r"(?m)^ *(\d+) .* 1$", guide.run("history"))
+                assert len(indexes) == total
+                guide.run("restore")
+                with connect(sys.modules["wallet"].Wallet, "before/").serve() as earlier:
+                    assert int(earlier.query(b"total")) == sum(int(one) <= 4 for one in indexes)
+            service.wait_for_workers(8)
+            service.wait_for_orders()
+
+    restored, last = service.answers[paid] - 1, service.answers[-1]
+    assert least <= restored <= total
+    assert service.answers == [*range(1, paid + 1), *range(restored + 1, last + 1)]
+    assert ({*+service.failed}, guide.unused) == ({"restore"}, set())
