@@ -177,7 +177,7 @@ class ElectionLoop:
             # The other workers of a replaced instance try when its primary worker stops.
             is_refused = isinstance(error, CommitLogError) and error.is_lasting
             is_replaced = is_refused and hosting.directory.config.backup.auto_restore
-            level = logging.WARNING if is_replaced and hosting.met else logging.ERROR
+            level = logging.WARNING if is_replaced else logging.ERROR
             logger.log(level, "%s: cannot host the node: %s", hosting.directory.path, error)
         hosting.end_preparation()
         hosting.report(Failed(error))

@@ -18,7 +18,7 @@ def status(ask: Ask, as_json: bool) -> None:
     """Describe a node; of a shared log, also its live nodes; of a stopped node, its data.
 
     `ready` says whether the node should get traffic, and `problem` why not. If the command reads
-    only the data, `ready` is false, or null while nodes run that it has not asked.
+    only the data, `ready` is false; so check each host of a cluster on that host.
 
     For a URL, `shared_log.nodes` lists the live nodes. If the command reads the log without a node,
     `snapshot` is the newest published one, and `state_bytes` is an estimate of the state in memory.
@@ -62,9 +62,7 @@ def _status(ask: Ask) -> dict[str, Any]:
 
 def _unasked(found: dict[str, Any]) -> dict[str, Any]:
     """Set the readiness in a status that no node of the service has answered."""
-    has_node = log.get("nodes", True) if (log := found.get("shared_log")) else found["running"]
-    ready, problem = (None, None) if has_node else (False, "no node runs on this data")
-    return found | {"ready": ready, "problem": problem}
+    return found | {"ready": False, "problem": "no serving node was reached on this computer"}
 
 
 def _progress_line(check: dict[str, Any]) -> str:

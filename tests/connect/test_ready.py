@@ -42,9 +42,9 @@ def test_the_command_line_calls_only_a_service_ready(machine, is_url, url, tmp_p
     with connect(machine, where := url if is_url else tmp_path / "data").serve():
         assert ready() is True
         if is_url:
-            assert ready(DENGINE_SM_CACHE_DIR=str(tmp_path / "elsewhere")) is None
+            assert ready(DENGINE_SM_CACHE_DIR=str(tmp_path / "elsewhere")) is False
 
-    assert not ready() if is_url else ready() is False  # a log lists a stopped node for a while
+    assert ready() is False
 
 
 @pytest.mark.slow
