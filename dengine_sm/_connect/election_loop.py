@@ -228,8 +228,10 @@ class ElectionLoop:
         self._processes.keeps_node_until_ms = -math.inf
         hosting.unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
         self._is_outdated = machine.deploys_at_start and host.version > machine.version
-        met = HostMet(host, True, hosting.gave_way_ns()) if self._is_undeployed else HostMet(host)
-        hosting.met, action = host, hosting.report(met)
+        gave_way_ns = hosting.gave_way_ns() if self._is_undeployed else 0
+        if gave_way_ns and hosting.membership.has_third_code(host.modules, gave_way_ns):
+            gave_way_ns = 0  # that may have been deployed since, although it does not host now
+        hosting.met, action = host, hosting.report(HostMet(host, self._is_undeployed, gave_way_ns))
         if action is not Action.CHALLENGE:
             hosting.end_preparation()
         if action is Action.FOLLOW:

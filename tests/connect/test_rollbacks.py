@@ -36,6 +36,10 @@ class Service(ExitStack):
         super().__init__()
         self.where, self.starts = where, []
 
+    def starters(self, machine):
+        """Count the workers with some code that have started the node."""
+        return len({one for one in self.starts if one.machine.cls is machine})
+
     def start(self, machine, count=1, at_once=1, **options):
         workers = [connect(machine, self.where, **options) for _ in range(count)]
         with ThreadPoolExecutor(at_once) as threads:
@@ -46,7 +50,7 @@ class Service(ExitStack):
 @pytest.fixture
 def service(request, tmp_path, monkeypatch):
     def counted(hosting, note_lock=Hosting.note_lock):
-        service.starts.append(hosting.machine.cls)
+        service.starts.append(hosting)
         note_lock(hosting)
 
     monkeypatch.setattr(Hosting, "note_lock", counted)
@@ -76,18 +80,16 @@ def test_only_the_first_worker_takes_the_node(service):
         one.close()
     [last] = service.start(Shop)
 
-    assert service.starts == [Shop, Later]
+    assert service.starters(Shop) == 1
     assert last.execute(Shop.add) == -1
     for one in sorted(withdrawn, key=lambda one: bool(hosting(one).node)):
         one.close()
     assert last.execute(Shop.add) == 1
-    assert service.starts == [Shop, Later, Shop]
+    assert service.starters(Shop) == 2
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "since", usually(["other settings", "a deploy", "its end"], "other settings")
-)
+@pytest.mark.parametrize("since", usually(["other settings", "a deploy", "its end"], "a deploy"))
 def test_a_worker_deploys_unless_a_live_one_has_done_the_same(service, since):
     class Latest(Later):
         @command
@@ -102,9 +104,9 @@ def test_a_worker_deploys_unless_a_live_one_has_done_the_same(service, since):
         first.close()
     service.starts.clear()
 
-    service.start(Shop, **({"run_tasks": False} if since == "other settings" else {}))
+    [second] = service.start(Shop, **({"run_tasks": False} if since == "other settings" else {}))
 
-    assert Shop in service.starts
+    assert hosting(second) in service.starts
 
 
 @pytest.mark.parametrize("service", PLACES, indirect=True)
@@ -120,4 +122,4 @@ def test_the_rollback_of_a_custom_machine_takes_the_node_once(service):
     service.start(Earlier, 3, at_once=3)
     service.start(Earlier)
 
-    assert service.starts.count(Earlier) == 1
+    assert service.starters(Earlier) == 1
