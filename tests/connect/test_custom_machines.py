@@ -15,6 +15,7 @@ from connect.test_urls import url as url
 from support.cli import cli
 from support.polling import until
 from support.sums import Hundreds, Sum
+from support.variants import spread
 
 from dengine_sm import (
     ClientError,
@@ -314,7 +315,7 @@ async def test_clients_of_several_servers_leave_an_outdated_one(url, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize(("where", "caller"), spread(["data", "url"], [0, 1]), indirect=["where"])
 def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opened, caller):
     class Fixed(Sum):
         def apply(self, command):

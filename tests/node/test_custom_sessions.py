@@ -22,7 +22,7 @@ from support.cli import cli_async
 from support.counter import InMemory, OnDisk
 from support.polling import until
 from support.ports import free_port
-from support.variants import spread, usually
+from support.variants import usually
 
 from dengine_sm import (
     ClientError,
@@ -265,7 +265,8 @@ async def test_no_session_opens_beside_a_node_that_does_not_answer(tmp_path, mon
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("machine", "log"), spread([InMemory, OnDisk], ["postgres", "sqlite"]))
+@both
+@pytest.mark.parametrize("log", usually(["postgres", "sqlite"], "sqlite"))
 async def test_a_counter_is_exact_across_nodes(tmp_path, machine, log, request):
     rng, nodes = random.Random(1), {}
     dsn = request.getfixturevalue("postgres_dsn") if log == "postgres" else None
