@@ -73,6 +73,8 @@ class ElectionLoop:
         """Whether the last host had a higher version, which its start has deployed."""
         self._is_undeployed = hosting.directory.is_served
         """Whether this process has called `serve()`, and has yet to start or to follow a node."""
+        self._challenged_ns = 0
+        """After a challenge, only a worker that gives way after this time holds it back."""
         self._is_closing = False
         self._must_save = False
         """Whether this process has left its last snapshot to workers, and none has taken over."""
@@ -232,7 +234,10 @@ class ElectionLoop:
         if gave_way_ns and hosting.membership.has_third_code(host.modules, gave_way_ns):
             gave_way_ns = 0  # that may have been deployed since, although it does not host now
         hosting.met, action = host, hosting.report(HostMet(host, self._is_undeployed, gave_way_ns))
-        if action is not Action.CHALLENGE:
+        if action is Action.CHALLENGE:
+            self._challenged_ns = max(host.loaded_ns, hosting.gave_way_ns())
+        else:
+            self._challenged_ns = 0
             hosting.end_preparation()
         if action is Action.FOLLOW:
             self._is_undeployed = False
@@ -313,9 +318,8 @@ class ElectionLoop:
         if hosting.holder.is_shown():  # first, because its start may end by giving way
             hosting.obstacle = "another worker is starting or stopping the node"
             return True
-        if hosting.own.code.gives_way or not (
-            hosting.gave_way_ns() and hosting.have_other_schema()
-        ):
+        would_give_way = hosting.gave_way_ns() > self._challenged_ns and hosting.have_other_schema()
+        if hosting.own.code.gives_way or not would_give_way:
             return False
         hosting.obstacle = "a worker of the withdrawn release has not taken over yet"
         self._expect_deferred_to()

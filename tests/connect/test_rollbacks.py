@@ -7,6 +7,7 @@ import pytest
 from connect.hosts import hosting
 from connect.test_serve import Declared
 from support.logs import PLACES, location
+from support.polling import until
 from support.variants import usually
 
 from dengine_sm import Machine, command, connect
@@ -96,19 +97,20 @@ def test_a_worker_deploys_unless_a_live_one_has_done_the_same(service, since):
         def refund(self) -> None:
             self.returned += 1
 
-    deploy_later(service)
-    [first] = service.start(Shop)
+    live = deploy_later(service) + service.start(Shop)
     if since == "a deploy":
-        service.start(Latest)
+        live += service.start(Latest)
     elif since == "its end":
-        first.close()
-    service.starts.clear()
+        live.pop().close()
+    # Otherwise one that still tries the lock could get it first.
+    until(lambda: all(hosting(one).node or hosting(one).own.host for one in live))
 
     [second] = service.start(Shop, **({"run_tasks": False} if since == "other settings" else {}))
 
     assert hosting(second) in service.starts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", PLACES, indirect=True)
 def test_the_rollback_of_a_custom_machine_takes_the_node_once(service):
     class Earlier(Declared):
