@@ -101,7 +101,8 @@ def refuse_empty(found: Found, store: LogStore) -> None:
     if found.is_empty:
         raise CommitLogError(
             f"{store.name} has no data yet, and beginning it is forbidden here; check the URL, "
-            "finish the 'dengine-sm move' or 'cluster seed' into it, or let a service create it"
+            "finish the 'dengine-sm move' or 'cluster seed' into it, or let a service create it",
+            is_lasting=True,
         )
 
 

@@ -31,7 +31,8 @@ def unknown_format(what: str, observed: object, expected: str) -> CommitLogError
     """Return the error for a format that this release cannot read."""
     return CommitLogError(
         f"{what} has the format {observed!r:.80}, expected {expected!r}: a newer release or "
-        "another program wrote it; it was left unchanged"
+        "another program wrote it; it was left unchanged",
+        is_lasting=True,
     )
 
 

@@ -483,7 +483,9 @@ def _refuse_newer(record: Record) -> None:
     magic = record.data[:4]
     if record.data == SEAL:
         text = "'dengine-sm move' has moved its data to a directory"
-        raise CommitLogError(f"the log is sealed at record {record.position}: {text}")
+        raise CommitLogError(
+            f"the log is sealed at record {record.position}: {text}", is_lasting=True
+        )
     if magic not in _MAGICS and magic[:3] == _MAGIC[:3] and magic[3:].isdigit():
         what = f"record {record.position} of the log"
         raise unknown_format(what, magic.decode(), _MAGIC.decode())

@@ -325,7 +325,8 @@ class SharedLog:
         return CommitLogError(
             f"{what} is not from {self.store.name}, whose entries have the term {self.term}. To "
             "join it, start with an empty data directory; to begin a new log with this state, see "
-            "'dengine-sm cluster seed'. Keep this directory: it may be the only copy of its data"
+            "'dengine-sm cluster seed'. Keep this directory: it may be the only copy of its data",
+            is_lasting=True,
         )
 
     # Snapshots

@@ -69,7 +69,8 @@ async def check_log_identity(
     if not (found or config.log.create):
         raise CommitLogError(
             f"{asked.store.name} does not exist, and creating a log is forbidden here; check the "
-            "URL, or let a service create it when it calls serve()"
+            "URL, or let a service create it when it calls serve()",
+            is_lasting=True,
         )
     if cached not in ("", found) and is_cache(config):
         await in_thread(_set_aside, directory, asked.store.name)

@@ -43,6 +43,7 @@ def mistakes(url):
     if url().startswith("postgres"):
         yield url().replace("/postgres?", "/typo?"), '"typo" does not exist'
     if url().startswith("nats"):
+        yield url().replace("replicas=1", "replicas=3"), "not in a cluster"
         yield url(login="deaf:secret"), "violation for subscription"
         yield url(login="streamless:secret"), "not enabled"
         yield url().replace("=99000000", "=99000000000"), "insufficient storage"
@@ -69,6 +70,7 @@ async def test_an_awaited_call_and_a_reader_end_with_the_cause(url):
         assert caught.value.is_lasting
 
 
+@pytest.mark.exhaustive
 async def test_a_command_that_is_too_large_is_refused_alone(url):
     host, worker = (connect_async(Sum, url(), timeout_s=NEVER_S) for _ in range(2))
     async with host.serve(), worker.serve():

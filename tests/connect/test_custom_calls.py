@@ -20,7 +20,14 @@ from connect.test_urls import url as url
 from support.polling import skip_time, until, until_async
 from support.sums import Sum
 
-from dengine_sm import ClientError, CorruptionError, QueryError, connect, connect_async
+from dengine_sm import (
+    ClientError,
+    CommitLogError,
+    CorruptionError,
+    QueryError,
+    connect,
+    connect_async,
+)
 from dengine_sm._connect.command_socket import CommandServer
 from dengine_sm._connect.custom_socket import CustomServer
 from dengine_sm.errors import UnsupportedError
@@ -201,9 +208,14 @@ def test_expired_sessions_are_replaced_at_once(data, opened):
 
 
 @pytest.mark.slow
-def test_a_command_that_the_log_refuses_fails_alone(url, opened):
+def test_a_command_that_the_log_refuses_fails_alone(url, opened, monkeypatch):
     one = opened(Sum, url)
-    size = core_of(hosting(one).node).log.max_append_bytes + 1
+    log, size = core_of(hosting(one).node).log, 1 << 20
+
+    async def append(batch, usual=log.append):
+        batch.fail(CommitLogError("no room")) if batch.size_bytes > size else await usual(batch)
+
+    monkeypatch.setattr(log, "append", append)
     with ThreadPoolExecutor() as pool:
         refused = pool.submit(one.execute, b"echo " + bytes(size))
         until(lambda: queue_of(one)._pausing)

@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 from connect.test_urls import Counter
+from connect.test_urls import url as url
 from releases.processes import Release
 from support.sums import Brittle, Sum
 from support.wallets import node_of, wallet
@@ -61,6 +62,16 @@ def test_it_ends_a_call_whose_outcome_is_known_unless_an_attempt_was_lost(tmp_pa
             assert (caught.value.is_lasting, caught.value.outcome_known) == (True, is_known)
 
 
+@pytest.mark.slow
+def test_a_command_that_is_too_large_is_refused_at_once(url):
+    with connect(Sum, url, timeout_s=NEVER_S) as host:
+        limit = core_of(host._dispatcher().hosting.node).log.max_append_bytes
+        with pytest.raises(ClientError, match=f"takes {limit}") as caught:
+            host.execute(bytes(limit + 1))
+
+    assert caught.value.is_lasting and caught.value.outcome_known
+
+
 async def test_a_client_tries_its_other_servers(tmp_path):
     async with (
         node_of(wallet(1), tmp_path / "a") as one,
@@ -108,7 +119,7 @@ class Echo(SimpleStateMachine):
     def save(self, path): path.touch()
     def load(self, path): pass
 
-with connect(Echo, sys.argv[1], timeout_s=3) as echo:
+with connect(Echo, sys.argv[1], host=not sys.argv[2:], timeout_s=3) as echo:
     if node := echo._dispatcher().hosting.node:
         (refusal := CommitLogError("the cause")).is_lasting = True
         core_of(node).proposer.refuse(refusal)

@@ -101,8 +101,10 @@ async def test_tls_verifies_both_sides(tmp_path, monkeypatch):
             await node.propose(encode_command(Put(b"key", b"")))
 
         shorten_searches(monkeypatch)
+        with pytest.raises(CommitLogError, match="accept your certificate") as caught:
+            await etcd.node(tmp_path, tls_ca=certificate, timeout_s=1000).start()
+        assert caught.value.is_lasting
         assert "certificate verify failed" in await refusal(etcd, **{**tls, "tls_ca": None})
-        assert "accept your certificate" in await refusal(etcd, tls_ca=certificate)
     with pytest.raises(ConfigError, match="cannot load tls_ca"):
         await EtcdStore(EtcdLogOptions(tls_ca=key)).open("")
     encrypt = "openssl", "pkey", "-aes128", "-passout", "pass:word", "-in", key, "-out"

@@ -69,7 +69,9 @@ class Survey:
             raise next(iter(self._refusals()), self.unavailable())
         home = candidates.pop() if len(candidates) == 1 else self.majority()
         if home is None:
-            raise CommitLogError(f"the endpoints belong to different etcd clusters: {self}")
+            raise CommitLogError(
+                f"the endpoints belong to different etcd clusters: {self}", is_lasting=True
+            )
         if len({one.cluster_id for one in homes}) > 1:  # a new log may appear between two answers
             logger.warning("this node uses only the etcd cluster %x: %s", home.cluster_id, self)
         return home

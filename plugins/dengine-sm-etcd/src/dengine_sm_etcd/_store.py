@@ -164,7 +164,8 @@ class EtcdStore:
             if not (found := (await self._range(self._head_key)).kvs):
                 raise CommitLogError(
                     f"etcd has keys that begin with {self._root.decode()!r}, but no log there; "
-                    "they were left unchanged. Choose another log.options.prefix"
+                    "they were left unchanged. Choose another log.options.prefix",
+                    is_lasting=True,
                 )
             self._open_link.expect(head := found[0].value)
         if not head:
@@ -178,7 +179,7 @@ class EtcdStore:
                 return Identity(text, int(created_s))
             case fields:
                 text = f"{self.name} has the format {fields[0]!r:.80}, expected {_FORMAT!r}"
-                raise CommitLogError(f"{text}; upgrade this plugin")
+                raise CommitLogError(f"{text}; upgrade this plugin", is_lasting=True)
 
     async def _check_right_to_compact(self) -> None:
         """Report at the start that etcd will fill up, unless something else compacts it."""

@@ -172,7 +172,8 @@ class Servers:
         if self.client.max_payload < _LEAST_PAYLOAD_BYTES:
             raise CommitLogError(
                 f"the servers' max_payload is {self.client.max_payload} bytes; expected at least "
-                f"{_LEAST_PAYLOAD_BYTES}"
+                f"{_LEAST_PAYLOAD_BYTES}",
+                is_lasting=True,
             )
         if options.require_sync:
             await self._refuse_lazy()
@@ -188,7 +189,8 @@ class Servers:
                 raise CommitLogError(
                     f"the server at {lazy} acknowledges before it "
                     "syncs; expected 'sync_interval: always' in its block 'jetstream'"
-                    f"{self._development_advice()}"
+                    f"{self._development_advice()}",
+                    is_lasting=True,
                 )
             if answers.count(True) > self._options.replicas // 2:
                 return
@@ -270,7 +272,8 @@ class Servers:
             raise CommitLogError(
                 f"the stream {name!r} belongs to another program: it has messages on "
                 f"{min(used)!r}, and none of the format {expected.name!r}; it was left unchanged. "
-                "Choose another name in log.options.stream"
+                "Choose another name in log.options.stream",
+                is_lasting=True,
             )
 
     async def open_stream(
@@ -342,7 +345,9 @@ class Servers:
         if (replicas := info.config.num_replicas) != config.num_replicas:
             wrong.append(f"to use it as it is, set 'replicas={replicas}' in the URL or the options")
         if wrong:
-            raise CommitLogError(f"the stream {name!r} cannot hold the log: {'; '.join(wrong)}")
+            raise CommitLogError(
+                f"the stream {name!r} cannot hold the log: {'; '.join(wrong)}", is_lasting=True
+            )
         return info
 
     async def _make(self, config: StreamConfig, format: StreamFormat) -> StreamInfo:
@@ -353,7 +358,8 @@ class Servers:
                 raise CommitLogError(
                     f"the stream {config.name!r} needs {config.num_replicas} servers, but this "
                     "one is not in a cluster. For development, set 'replicas=1' in the URL or in "
-                    "[log.options]"
+                    "[log.options]",
+                    is_lasting=True,
                 ) from exc
             if exc.err_code != _MAX_BYTES_REQUIRED:
                 raise

@@ -115,19 +115,23 @@ class PostgresStore:
         elif not found.keys() >= {"log", "records", "blob_ids"}:
             raise CommitLogError(
                 f"the schema {options.schema!r} belongs to another program: it has {min(found)!r}, "
-                "and was left unchanged. Choose another in log.options.schema"
+                "and was left unchanged. Choose another in log.options.schema",
+                is_lasting=True,
             )
         if faults := [f"{name} {found[name]}" for name in _OWN if found.get(name)]:
-            raise CommitLogError(f"{self.name} is not safe: {'; '.join(faults)}")
+            raise CommitLogError(f"{self.name} is not safe: {'; '.join(faults)}", is_lasting=True)
         rows = await self._fetch("SELECT format FROM {s}.log WHERE EXISTS (TABLE {s}.records)")
         if not rows:
             raise CommitLogError(
                 f"{self.name} has its tables but not their rows, as after a dump of the schema "
-                "alone; copy the rows too, or drop the schema to begin a new log"
+                "alone; copy the rows too, or drop the schema to begin a new log",
+                is_lasting=True,
             )
         [(format,)] = rows
         if format != _FORMAT:
-            raise CommitLogError(f"{self.name} has the format {format!r:.80}; upgrade this plugin")
+            raise CommitLogError(
+                f"{self.name} has the format {format!r:.80}; upgrade this plugin", is_lasting=True
+            )
         await self._fetch(upgrade())
         for name, risk in await self._fetch(_RISKS):
             if name != "full_page_writes" or not options.allow_fsync_off:
