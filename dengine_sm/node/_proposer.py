@@ -190,6 +190,8 @@ class Proposer:
         for failed in [one for one in self._appended if one.error is not None]:
             self._appended.discard(failed)
             self.failed += len(failed.commands)
+        if latest.size_bytes > self._log.max_append_bytes:  # the log may take all other commands
+            return
         if self.is_log_refusing != (refusal is not None):
             self.is_log_refusing = refusal is not None
             if refusal is not None:

@@ -3,17 +3,19 @@
 import inspect
 import shutil
 import subprocess
+from contextlib import suppress
 
 import pytest
 from connect.test_urls import url as url
 from releases.processes import Release
 from support.applications import Inventory
 from support.cli import cli_json
+from support.logs import LOGS, LogServer
 from support.polling import until
 from support.sums import Hundreds, Sum
 from support.variants import spread
 
-from dengine_sm import connect, connect_async
+from dengine_sm import ClientError, connect, connect_async
 from dengine_sm.config import BackupSection
 
 OLD_WORKER = """
@@ -75,3 +77,24 @@ def test_beside_a_primary_worker_of_0_6_0(tmp_path, tmp_path_factory, monkeypatc
 
             with connect(Sum, "new/", backup=BackupSection("backup", auto_restore=True)).serve():
                 until(lambda: worker.status()["ready"] is False)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("log", LOGS)
+@pytest.mark.parametrize("machine", [Sum, Inventory])
+def test_no_worker_is_ready_in_an_outage_of_the_log(machine, log, tmp_path, monkeypatch):
+    def verdicts():
+        with suppress(ClientError):  # until the node has noticed the outage
+            return [one.status()["ready"] for one in (first, second)]
+
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
+    with (
+        LogServer(log, tmp_path) as server,
+        connect(machine, server.url).serve() as first,
+        connect(machine, server.url).serve() as second,
+    ):
+        until(lambda: verdicts() == [True, True])
+        with server.down():
+            assert until(verdicts) == [False, False]
+        until(lambda: verdicts() == [True, True])

@@ -12,7 +12,7 @@ import pytest
 from support.polling import until_async, until_result
 from support.tickets import Tickets
 
-from dengine_sm import NodeBuilder
+from dengine_sm import CommitLogError, NodeBuilder
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.api import client_pb2
 from dengine_sm.client import Client
@@ -277,6 +277,14 @@ async def test_pages_tell_the_cause_until_the_log_is_back(cluster_of):
         assert "dengine_sm_cut_off 1.0" in (await get("/metrics"))[1]
         await cluster.cut(False)
         assert "dengine_sm_cut_off 0.0" in (await get("/metrics"))[1]
+
+
+async def test_an_oversized_command_leaves_the_node_ready(cluster_of):
+    async with cluster_of() as cluster:
+        with pytest.raises(CommitLogError):
+            await cluster.nodes[0].propose(bytes(2 << 20))
+
+        assert cluster.nodes[0].status().ready
 
 
 async def test_a_block_in_the_process_is_interrupted(cluster_of):
