@@ -13,7 +13,10 @@ from support.effort import EFFORT
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("server", "kills"), [("uvicorn", 1), ("reload", 1), ("gunicorn", 2)])
+@pytest.mark.parametrize(
+    ("server", "kills"),
+    [pytest.param("uvicorn", 1, marks=pytest.mark.exhaustive), ("reload", 1), ("gunicorn", 2)],
+)
 def test_each_seat_is_sold_once_while_workers_are_killed(
     server: str, kills: int, tmp_path: Path
 ) -> None:
