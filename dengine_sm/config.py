@@ -174,7 +174,8 @@ class HistorySection:
 
     The node always keeps two snapshots, and without either limit only those. It deletes history
     when it takes a snapshot, so the history may reach back further than a limit. In a cluster,
-    `max_bytes` is an estimate, and a full store drops the history first.
+    `max_bytes` is an estimate; keep it below half of the store's limit, because a full store
+    refuses commands and keeps the retained history.
 
     `run` and `Node` follow only their configuration. Under `connect`, a section with both limits at
     0, as `config show` writes it, keeps the stored retention and logs a warning.

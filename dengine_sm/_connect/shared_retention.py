@@ -27,6 +27,10 @@ class SharedRetention:
         self._seen = Retention()
         # If the log has none, an earlier host has stopped before it could pass the cache's on.
         self._known = directory.stored_history() if log.retention.set_ns else HistorySection()
+        is_own = self._known == directory.history
+        if is_own and 0 < log.retention.set_ns < directory.history_stored_ns():
+            # The store may have been too full for the earlier host to pass it on.
+            self._seen, self._known = log.retention, HistorySection(*log.retention[1:])
 
     async def __aenter__(self) -> None:
         if not self._log.retention.set_ns and (own := self._directory.history):

@@ -205,6 +205,13 @@ class Directory:
         """Tell whether a retention was ever stored."""
         return all((self.path / _PRIVATE / name).exists() for name in _RETENTION_FILES)
 
+    def history_stored_ns(self) -> int:
+        """Return when the retention was stored; 0 if that is not known."""
+        try:
+            return (self.path / _PRIVATE / _RETENTION_FILES[-1]).stat().st_mtime_ns
+        except OSError:
+            return 0
+
     def stored_history(self) -> HistorySection:
         """Return the retention that was deployed last."""
         return covering(*(_retention_in(self.path / _PRIVATE / name) for name in _RETENTION_FILES))

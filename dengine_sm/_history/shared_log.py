@@ -30,8 +30,10 @@ from dengine_sm.log._records import (
     format_in,
     header_in,
 )
+from dengine_sm.log._retention import LEAST
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
+from dengine_sm.log._space import measure, with_space
 from dengine_sm.log.contract import CommitLog, Committed, PurgedError
 from dengine_sm.log.store import LogStore, Member, MissingLogError, Place, Record
 from dengine_sm.node._formats import stored_formats
@@ -48,6 +50,25 @@ def on_servers(
     config: NodeConfig, scratch: Path, *, may_create: bool = False, may_be_filling: bool = False
 ) -> Iterator[OnServers]:
     """Yield the configured shared log; not in a running event loop."""
+    with _store_of(config, may_create) as (store, identity, format, loop):
+        yield OnServers(store, identity, format, scratch, loop, may_be_filling)
+
+
+def delete_older_history(config: NodeConfig) -> None:
+    """Delete what precedes the two newest snapshots, in a store that is too full for a node."""
+    with _store_of(config, may_create=False) as (store, identity, _, loop):
+        if loop.run_until_complete(store.open(identity)).text != identity:
+            raise ConfigError(f"{store.name} is not the log of {config.node.data_dir}")
+        manifest = SnapshotManifest(store, RetryPolicy(_TIMEOUT_S))
+        if len(published := loop.run_until_complete(manifest.published())) >= LEAST:
+            loop.run_until_complete(manifest.delete_before(published[LEAST - 1]))
+
+
+@contextmanager
+def _store_of(
+    config: NodeConfig, may_create: bool
+) -> Iterator[tuple[LogStore, str, str, asyncio.AbstractEventLoop]]:
+    """Yield the unopened store, the log's identity, the format in the directory, and a loop."""
     directory = config.node.data_dir
     abilities = LogAbilities(unopened_log(config, directory / "log")[0])
     shared = abilities.log_store
@@ -67,7 +88,7 @@ def on_servers(
                 asked = abilities.identity
                 if not (identity := runner.run(asked.find_identity()) if asked else ""):
                     raise MissingLogError(f"{shared.store.name} does not exist; check the URL")
-            yield OnServers(shared.store, identity, format, scratch, loop, may_be_filling)
+            yield shared.store, identity, format, loop
         finally:
             loop.run_until_complete(shared.store.close())
 
@@ -160,7 +181,8 @@ class OnServers:
             for name, address, at, _ in self.nodes()
         ]
         alarm = {"divergence": divergence} if (divergence := self._divergence()) else {}
-        return {**self._call("describe the log", self._store.describe), "nodes": nodes, **alarm}
+        described = self._call("describe the log", self._store.describe)
+        return with_space({**described, "nodes": nodes, **alarm}, self._run(measure(self._store)))
 
     def _divergence(self) -> str:
         """Return how the replicas differed when last compared, which may precede a snapshot."""

@@ -49,22 +49,40 @@ def purge(ask: Ask, as_json: bool) -> None:
     The node may be running or stopped, and a running node serves meanwhile. It needs room for two
     snapshots and a second copy of the state. If the purge is interrupted, repeat it.
 
+    On a shared log, it first deletes the history before the two newest snapshots, even if the store
+    is full. If the servers have to reclaim that space, as etcd does, it says how; then repeat it.
+
     On a server, it needs the role root.
     """
+    from dengine_sm._admin.purge import StillFullError
+    from dengine_sm._history.shared_log import delete_older_history
     from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
     from dengine_sm.client._client import call_service
+    from dengine_sm.log.store import StoreFullError
 
     is_default = (
         click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT
     )
     elsewhere = _OF_A_URL
-    if ask.target.kind is not Kind.LOG:
-        elsewhere = _OF_A_CLUSTER if ask(lambda one: one.status())["shared_log"] else []
     timeout_s = _NO_LIMIT_S if is_default else None
-    with progress_bar("purging"):
-        done = ask(
+
+    def run() -> PurgeResponse:
+        nonlocal elsewhere
+        if ask.target.kind is not Kind.LOG:
+            elsewhere = _OF_A_CLUSTER if ask(lambda one: one.status())["shared_log"] else []
+        return ask(
             lambda one: call_service(one, PurgeRequest(), PurgeResponse, timeout_s=timeout_s)
         )
+
+    with progress_bar("purging"):
+        try:
+            done = run()
+        except StoreFullError:  # no temporary node can start
+            delete_older_history(ask.target.config_of_data())
+            try:
+                done = run()
+            except StoreFullError as exc:
+                raise StillFullError(exc) from exc
     left = [f"{name} in the data directory" for name in done.others]
     left += elsewhere + _OUT_OF_REACH
     text = f"the history now begins at position {done.index}. A purge cannot reach:"

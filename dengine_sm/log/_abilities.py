@@ -47,6 +47,7 @@ class LogAbilities:
         self.beginning = _find(log, _optional.SupportsBeginning)
         self.retention = _find(log, _optional.SupportsRetention)
         self.stored_retention = _find(log, _optional.SupportsStoredRetention)
+        self.space = _find(shared, _optional.SupportsStoreSpace)
         self._divergence = _find(log, _optional.SupportsDivergence)
         self.snapshot_count = _find(log, _optional.SupportsSnapshotCount)
         self.snapshot_age = _find(shared, _optional.SupportsSnapshotAge)

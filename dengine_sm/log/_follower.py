@@ -34,6 +34,8 @@ class Follower:
         self.fetched: SnapshotMetadata | None = None
         self.reproducible_format: str | None = None
         """The custom format in which this node's equal states give identical snapshots."""
+        self.has_caught_up = False
+        """Whether it has reached the end of the log since that was opened."""
         self._is_applying = False
         """Whether the follower waits for its node, and so reads nothing."""
         self._logged_divergence, self._reaches_beginning = "", False
@@ -46,7 +48,9 @@ class Follower:
         if start is None:
             oldest = self.starts()[-1].index + 1
             raise PurgedError(f"the log begins at index {oldest}, not {first_index}")
+        retention = self.decoder.retention
         decoder, place = self.decode_from(start, first_index), Place(start.sequence)
+        decoder.retention = retention  # it also holds during a rebuild
         client.metadata.advance(place)
         while client.is_open:
             try:
@@ -145,6 +149,7 @@ class Follower:
             cause = f"it ends at record {tail}, the node has read {furthest.position}"
             raise self._client.lost(cause)
         await self.until(lambda: self.decoder.position.sequence >= tail, outlasts_apply=True)
+        self.has_caught_up = True
         return self.decoder.position.index
 
     async def tell(self, state: bytes, *, outlasts_apply: bool = True) -> int:

@@ -14,6 +14,7 @@ from dengine_sm._base.histogram import Durations
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.log._header import Applicant
 from dengine_sm.log._records import Duty, Position, Retention
+from dengine_sm.log._space import StoreSpace
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.store import LogStore
 
@@ -57,6 +58,13 @@ class SupportsStoredRetention(Protocol):
 
     async def store_retention(self, retention: Retention) -> None:
         """Append a retention; the newest counts."""
+
+
+class SupportsStoreSpace(Protocol):
+    """A shared log that warns before its store is full, and can free it."""
+
+    def store_space(self) -> StoreSpace:
+        """Return the part that does so; also while the log is closed."""
 
 
 class SupportsOldest(Protocol):

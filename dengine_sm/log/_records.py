@@ -204,6 +204,15 @@ def pack_retention(node: str, retention: Retention) -> bytes:
     return encode([node, _RETENTION, [*retention]])
 
 
+def retention_in(record: Record) -> Retention:
+    """Return the retention that a record sets; the oldest possible one for any other record."""
+    with suppress(ValueError):
+        match decode(record.data) if record.kind == "state" else None:
+            case [_, "retention", [*fields]]:
+                return Retention(*fields)
+    return Retention()
+
+
 def pack_format(node: str, format: str) -> bytes:
     """Return a `state` record that names the state machine, for tools."""
     return encode([node, _FORMAT, format])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Iterable
 
 from dengine_sm.config import HistorySection
@@ -39,3 +40,12 @@ def kept_count(limits: HistorySection, starts: Iterable[tuple[float, int]]) -> i
         if 0 < limits.max_age_s <= age_s:  # this one reaches back far enough
             break
     return max(count, LEAST)
+
+
+def published_count(
+    limits: HistorySection, snapshot_bytes: int, min_log_bytes: int, times_ms: Iterable[int]
+) -> int:
+    """Count as `kept_count` does for a shared log, which knows only the times of its snapshots."""
+    each_bytes = snapshot_bytes + max(snapshot_bytes, min_log_bytes)
+    ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
+    return kept_count(limits, ((age, each_bytes * n) for n, age in enumerate(ages_s, 1)))

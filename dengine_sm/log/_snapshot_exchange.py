@@ -69,11 +69,13 @@ class SnapshotExchange:
                 break
         if len(others := comparable(checksum, mark.told)) == 1 or others.count(checksum) > 1:
             await self._keeper.repeat(position := mark.position, metadata.format)
-            uploaded = await client.manifest.upload(metadata, directory, position)
+            uploaded = await client.with_room(
+                partial(client.manifest.upload, metadata, directory, position)
+            )
             # A node that begins at this snapshot reads no earlier record.
             if (retention := follower.decoder.retention).set_ns:
                 await self._appender.store("state", pack_retention(own, retention))
-            await client.manifest.commit(uploaded)
+            await client.with_room(partial(client.manifest.commit, uploaded))
 
     async def age_s(self) -> float:
         """Return the elapsed time since the newest snapshot, even if its upload has not ended."""

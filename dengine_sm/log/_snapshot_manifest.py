@@ -1,7 +1,8 @@
 """Snapshots that nodes publish to each other: blobs of a store, and its manifest.
 
 The manifest names the retained snapshots, the newest first, and one only when all of it is stored.
-Until a seed publishes the first one, the manifest says that the log is being filled.
+Until a seed publishes the first one, the manifest says that the log is being filled. After a full
+store was freed, its oldest items may name deleted snapshots until the store takes writes again.
 
 The manifest is a CBOR array, with this item for each snapshot:
 
@@ -16,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -30,8 +31,10 @@ from dengine_sm.errors import CommitLogError, SnapshotError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log._records import Position
+from dengine_sm.log._retention import LEAST
 from dengine_sm.log._retry import RetryPolicy
-from dengine_sm.log.store import LogStore
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import LogStore, StoreFullError
 from dengine_sm.snapshots import receive_files, send_files, sessions_in
 
 _CHUNK_BYTES = 512 << 10
@@ -81,6 +84,50 @@ class SnapshotManifest:
             published, version = await self._read()
             await self._trim_blobs(published[-1])
         return published
+
+    async def delete_before(self, oldest: Published) -> None:
+        """Delete the records and snapshots before one, also in a store that takes no write."""
+        with suppress(StoreFullError):
+            await self._end_at(oldest)
+        await self._call("purge the log", partial(self._store.trim, oldest.position.sequence))
+        await self._trim_blobs(oldest)
+        with suppress(StoreFullError):  # then `forget_deleted` does it
+            await self._end_at(oldest)
+
+    async def forget_deleted(self) -> list[Published]:
+        """Drop the items whose snapshots `delete_before` has deleted, and return the others."""
+
+        async def is_deleted(one: Published) -> bool:
+            with suppress(PurgedError):
+                async with aclosing(self._store.read_blob(one.blob)) as chunks:
+                    await anext(chunks, None)
+                return False
+            return True
+
+        kept = await self.published()
+        while len(kept) > LEAST:
+            if not await self._call("find a snapshot", partial(is_deleted, kept[-1])):
+                break
+            kept.pop()
+        return await self._end_at(kept[-1]) if kept else []
+
+    async def _end_at(self, oldest: Published) -> list[Published]:
+        while True:
+            published, version = await self._read()
+            kept = [one for one in published if one.position.sequence >= oldest.position.sequence]
+            if kept == published:
+                return kept
+            swap = partial(self._store.swap_manifest, _pack(kept), version)
+            await self._call("delete old snapshots", swap)
+
+    async def size_of(self, published: Published) -> int:
+        """Read a snapshot to count its bytes, which the manifest does not have."""
+
+        async def count() -> int:
+            async with aclosing(self._store.read_blob(published.blob)) as chunks:
+                return sum([len(chunk) async for chunk in chunks])
+
+        return await self._call("download a snapshot", count, may_be_long=True)
 
     async def _trim_blobs(self, oldest: Published) -> None:
         await self._call("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))

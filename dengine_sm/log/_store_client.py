@@ -27,10 +27,17 @@ T = TypeVar("T")
 
 ANSWER_S = 2.0
 """For announcing and describing, which are not repeated."""
+REMEDY = (
+    "If history takes the space, restart the service with a lower max_bytes in its history "
+    "setting, or erase all history with 'dengine-sm purge'"
+)
 
 
 class StoreClient:
     """The store, and the state that all parts of a `SharedLog` use; `begin` completes it."""
+
+    make_room: Callable[[StoreFullError], Awaitable[bool]]
+    """`StoreSpace.free`; the log sets it."""
 
     def __init__(self, directory: Path, timeout_s: float, loss_error: type[DataLossError]) -> None:
         self._directory, self.timeout_s, self._loss_error = directory, timeout_s, loss_error
@@ -55,13 +62,25 @@ class StoreClient:
         try:
             try:
                 return await self.retry.call(what, call)
-            except StoreFullError:
-                if not (published := await self.manifest.published()):
-                    raise
-                await self.trim(published[0])  # else the one before is kept, too
-                return await self.retry.call(what, call)
+            except StoreFullError as exc:
+                await self._make_room_or_raise(exc)
+            return await self.with_room(partial(self.retry.call, what, call))
         except DataLossError as exc:
             raise self.lost(exc) from exc
+
+    async def with_room(self, write: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a write that a full store refuses, as long as something can be deleted."""
+        while True:
+            try:
+                return await write()
+            except StoreFullError as exc:
+                await self._make_room_or_raise(exc)
+
+    async def _make_room_or_raise(self, refusal: StoreFullError) -> None:
+        if not await self.make_room(refusal):
+            if REMEDY not in str(refusal):
+                refusal.args = (f"{refusal}. {REMEDY}",)
+            raise refusal
 
     def lost(self, cause: object) -> DataLossError:
         """Note that the store has lost records, and return the error that stops the node."""

@@ -5,7 +5,7 @@ is acknowledged only when its node has read it back.
 
 `SharedLog` opens and closes the log, and has the public members. Its parts do the work, and each
 uses only those before it: `StoreClient`, `Appender`, `Follower`, `HeaderKeeper`, and then
-`Membership` and `SnapshotExchange`.
+`Membership`, `SnapshotExchange` and `StoreSpace`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dengine_sm.log import _records
 from dengine_sm.log._appender import Appender, outcome_of
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._follower import Follower
-from dengine_sm.log._header import Applicant
+from dengine_sm.log._header import Applicant, name_in
 from dengine_sm.log._header_keeper import HeaderKeeper
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
@@ -34,6 +34,7 @@ from dengine_sm.log._outage import Outage
 from dengine_sm.log._records import Duty, Position, Retention
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_exchange import SnapshotExchange
+from dengine_sm.log._space import StoreSpace, with_space
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.contract import Batch, Committed, SnapshotMark, SupportsHurry
@@ -81,6 +82,8 @@ class SharedLog:
         self._keeper = HeaderKeeper(client, appender, follower)
         self._membership = Membership(client, appender, follower, self._keeper)
         self._snapshots = SnapshotExchange(client, appender, follower, self._keeper)
+        self._space = StoreSpace(client, follower)
+        client.make_room = self._space.free
 
     # Life
 
@@ -96,6 +99,8 @@ class SharedLog:
         self._beating: asyncio.Task[None] | None = None
         await client.begin(self.store, clock, self.count_retained)
         self._appender.begin()
+        self._space.begin(self._is_own_format)
+        follower.has_caught_up = False
         # The released subclass `NatsLog` uses these three, and `_directory` and `_expected`.
         self._clock, self._manifest = clock, client.manifest
         self._metadata = metadata = client.metadata
@@ -120,9 +125,13 @@ class SharedLog:
                 clock.observe(0, member.elapsed_ms if member.name != metadata.node else 0)
             follower.decode_from(follower.starts()[0], 0)
             self._beating = await self._membership.join()
+            self._space.is_opening = False
         except BaseException:
             await self.close()
             raise
+
+    def _is_own_format(self, format: str) -> bool:
+        return self._applicant is not None and self._applicant.reads(name_in(format))
 
     async def _check_embedded(self) -> None:
         """Refuse the directory of a single node, unless this log was seeded with all of it."""
@@ -248,6 +257,10 @@ class SharedLog:
     def max_bytes(self) -> float:
         """Most bytes that the store holds."""
         return self.store.max_bytes
+
+    def store_space(self) -> StoreSpace:
+        """Return the part that watches and frees the store, for the node."""
+        return self._space
 
     @property
     def first_index(self) -> int:
@@ -480,4 +493,4 @@ class SharedLog:
             for name, address, position, _ in members
         ]
         alarm = {"divergence": divergence} if (divergence := self.divergence) else {}
-        return {**described, "nodes": nodes, **alarm}
+        return with_space({**described, "nodes": nodes, **alarm}, self._space.measured)

@@ -35,11 +35,13 @@ __all__ = [
     "MissingLogError",
     "Place",
     "Record",
+    "Space",
     "StoreFullError",
     "StoreUnavailableError",
     "SupportsGroupTrim",
     "SupportsOwnLogHint",
     "SupportsPlace",
+    "SupportsSpace",
 ]
 
 
@@ -59,7 +61,17 @@ class StoreUnavailableError(CommitLogError):
 
 
 class StoreFullError(CommitLogError):
-    """The store has reached `max_bytes`, and stored nothing; the log trims it and tries again."""
+    """The store is full, and stored nothing; the log deletes what is not retained, and retries.
+
+    Reads, `trim` and `trim_blobs` have to work on a full store.
+    """
+
+    is_of_records = True
+    """Whether the records have reached `max_bytes`, so that `trim` makes room at once.
+
+    A log without a retention then trims up to its newest snapshot, if less does not help.
+    A subclass for another limit sets this to False.
+    """
 
 
 class MissingLogError(CommitLogError):
@@ -115,8 +127,8 @@ class LogStore(Protocol):
     `append` and one `read` at a time. Each may raise `StoreUnavailableError`, and is then repeated.
     Any other `DEngineError` is final, and from `append` it means that this call stored nothing.
 
-    A store may also offer `SupportsGroupTrim`, `SupportsOwnLogHint`, `SupportsPlace` and
-    `dengine_sm.log.contract.SupportsHurry`.
+    A store may also offer `SupportsGroupTrim`, `SupportsOwnLogHint`, `SupportsPlace`,
+    `SupportsSpace` and `dengine_sm.log.contract.SupportsHurry`.
 
     `SharedLog` repeats a failed call every 50 ms, and cancels an attempt only at the log's timeout,
     30 s by default. It cancels `announce` after 2 s. Each `read` that it has to cancel doubles the
@@ -262,4 +274,21 @@ class SupportsGroupTrim(Protocol):
     @property
     def trim_records(self) -> int:
         """The size of a group, so that `dengine-sm purge` can fill the last one."""
+        ...
+
+
+class Space(NamedTuple):
+    """How full a store is."""
+
+    used_bytes: int
+    limit_bytes: int
+    setting: str
+    """Names the limit for the operator, such as `max_bytes of the stream 'orders'`."""
+
+
+class SupportsSpace(Protocol):
+    """A store that knows a limit of its servers, so that nodes warn before it. Optional."""
+
+    async def measure_space(self) -> Space | None:
+        """Return the limit that is nearest to being reached; called up to once a second."""
         ...

@@ -180,6 +180,7 @@ class NodeCore:
             self._store,
             min_log_bytes=self.config.snapshot.min_log_bytes,
             history=self._history,
+            new_history=self.role.new_history,
             is_visitor=self.role.is_visitor,
         )
         parts = self.directory, self.log, self.snapshotter, self.applier
@@ -379,6 +380,8 @@ class NodeCore:
         if self.running().settings_command and self.running().repeats_settings:
             self._spawn(self._repeat_settings())
         self._spawn(self.snapshotter.run())
+        if self.snapshotter.space is not None:
+            self._spawn(self.snapshotter.space.watch())
         if not (self.role.is_copy and self.manager.evaluates):
             timers = _timer.run_timer(self.applier, self.front.propose_many, self.clock)
             self._jobs.add(self._spawn(timers))

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
@@ -38,7 +39,8 @@ from dengine_sm.errors import (
 from dengine_sm.files import remove_directory, storage_errors
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._optional import SupportsVersions
-from dengine_sm.log._retention import LEAST, covering, kept_count
+from dengine_sm.log._retention import LEAST, covering, kept_count, published_count
+from dengine_sm.log._space import Wanted
 from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
@@ -84,6 +86,7 @@ class Snapshotter:
         min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
             size of that snapshot, so that the cost stays in proportion to what is written.
         history: returns what is retained.
+        new_history: as in `Role`.
         is_visitor: whether the node keeps all history of a shared log, except in a purge. It
             publishes the state of a custom machine only on request, since its code may be edited.
     """
@@ -98,6 +101,7 @@ class Snapshotter:
         *,
         min_log_bytes: int,
         history: Callable[[], HistorySection],
+        new_history: Callable[[], HistorySection | None] = lambda: None,
         is_visitor: bool = False,
     ) -> None:
         self.is_visitor = is_visitor
@@ -107,13 +111,16 @@ class Snapshotter:
         self.turns = Turns(manager, applier, abilities)
         self.purgeable: Callable[[int], int] = lambda index: index
         """Returns how far the log may be purged, of the entries up to an index."""
-        self._history = history
+        self._history, self._new_history = history, new_history
         self._max_age = 0, 0.0, 0.0
         """The log's last index when the retained time was read, when that was, and its value."""
         self._purges = 0
         """How many blocks of `least_history` are running."""
         if (retaining := abilities.retention) is not None:
             retaining.count_retained = self._count_published
+        self.space = None if abilities.space is None else abilities.space.store_space()
+        if self.space is not None:
+            self.space.wanted = self._wanted
         self._stored = abilities.stored_retention
         self._manager, self._trials = manager, Trials(source, manager, applier.on_damage)
         self._source, self._applier = source, applier
@@ -332,7 +339,7 @@ class Snapshotter:
         self._was_due = True
 
     def _is_due(self) -> bool:
-        if self.index < self._required:
+        if self.index < self._required or (self.space and self.space.needs_snapshot):
             return True
         if self.index + 1 < self._log.first_index and not self._log.is_shared:
             return True  # snapshots were lost: only the state has what came before the log
@@ -353,6 +360,15 @@ class Snapshotter:
         if self._stored is None:
             return self._history()
         return covering(self._history(), HistorySection(*self._stored.retention[1:]))
+
+    def _wanted(self, stored: HistorySection) -> Wanted:
+        """Return what a full store has to keep, given the retention that its log stores."""
+        if self._purges:
+            return Wanted(HistorySection(), is_purge=True)
+        if self.is_visitor:
+            return Wanted(HistorySection(max_age_s=math.inf))
+        limits = self._new_history() or covering(self._history(), stored)
+        return Wanted(limits, self.size_bytes, self._min_log_bytes)
 
     def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
         """Return how many starts are retained now; see `_retention.kept_count`."""
@@ -623,11 +639,7 @@ class Snapshotter:
         return min(int(room_bytes // each_bytes), len(times_ms) + 1, _KEPT_AT_STOP)
 
     def _count_within_retention(self, times_ms: Sequence[int]) -> int:
-        size_bytes = self.size_bytes + max(self.size_bytes, self._min_log_bytes)
-        ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
-        return kept_count(
-            self.retention(), ((age, size_bytes * n) for n, age in enumerate(ages_s, 1))
-        )
+        return published_count(self.retention(), self.size_bytes, self._min_log_bytes, times_ms)
 
 
 def _hand_on(

@@ -30,6 +30,8 @@ async def purge(node: Node) -> node_pb.PurgeResponse:
         index = await erasing.purge(node)
     except ConfigError as exc:
         raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
+    except erasing.StillFullError as exc:
+        raise RpcError(Status.FAILED_PRECONDITION, str(exc)) from exc
     others = await in_thread(
         erasing.others_in, node.config.node.data_dir, core_of(node).directory.state
     )

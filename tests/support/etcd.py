@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -25,7 +25,7 @@ METHODS = {
 
 
 @contextmanager
-def run_etcd(directory: Path, port: int = 0) -> Iterator[str]:
+def run_etcd(directory: Path, port: int = 0, flags: Sequence[str] = ()) -> Iterator[str]:
     """Run etcd, and yield its address."""
     if ETCD is None:
         pytest.skip("needs etcd; on Debian: apt-get install etcd-server")
@@ -42,7 +42,7 @@ def run_etcd(directory: Path, port: int = 0) -> Iterator[str]:
         "bcrypt-cost": 4,
     }
     options = [f"--{name}={value}" for name, value in arguments.items()]
-    with subprocess.Popen([ETCD, "--unsafe-no-fsync", *options]) as process:
+    with subprocess.Popen([ETCD, "--unsafe-no-fsync", *options, *flags]) as process:
         try:
             yield client.removeprefix("http://")
         finally:

@@ -8,7 +8,7 @@ from typing import Any
 
 from dengine_sm.errors import CommitLogError, ConfigError
 from dengine_sm.etcd.messages import SERVICES, pb
-from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.log.store import StoreFullError, StoreUnavailableError
 from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
 from dengine_sm_etcd import EtcdLogOptions
 
@@ -40,8 +40,10 @@ LEARNER = "not supported for learner"
 logger = logging.getLogger("dengine_sm.log")
 
 
-class NoSpaceError(CommitLogError):
+class NoSpaceError(StoreFullError):
     """etcd has reached its quota. It may have carried out the call all the same."""
+
+    is_of_records = False
 
 
 class Endpoint:

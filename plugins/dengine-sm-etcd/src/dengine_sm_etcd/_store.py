@@ -40,6 +40,7 @@ from dengine_sm.log.store import (
     MissingLogError,
     Place,
     Record,
+    Space,
     StoreUnavailableError,
 )
 from dengine_sm.rpc import ClientCall, RpcError
@@ -146,6 +147,16 @@ class EtcdStore:
         if not (response.succeeded or only_if):
             raise DataLossError(f"{self.name} was deleted or replaced")
         return response
+
+    async def _delete(self, start: bytes, end: bytes) -> int:
+        """Delete a range of keys, also in a full etcd; return how many there were."""
+        request = pb.DeleteRangeRequest(key=start, range_end=end)
+        try:
+            response = await self._change(pb.RequestOp(request_delete_range=request))
+        except NoSpaceError:  # it refuses a transaction, but no single deletion
+            await self._head(Place())
+            return int((await self._open_link.call(request)).deleted)
+        return int(response.responses[0].response_delete_range.deleted)
 
     async def open(self, identity: str) -> Identity:
         """Find a member, and there the log; make it for a new node."""
@@ -357,7 +368,7 @@ class EtcdStore:
             page = int(oldest[0].key.split(b"/")[-2])
             while page < end:
                 page = min(end, page + _TRIMMED_PAGES)
-                await self._change(_delete(start, self._page_key(page)))
+                await self._delete(start, self._page_key(page))
             await self._compact()
 
     async def _compact(self) -> None:
@@ -379,9 +390,13 @@ class EtcdStore:
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
         """Store a key for each chunk; return the blob's id, and how many there are."""
         blob, count = (await self._change(_put(self._root + b"blob", b""))).header.revision, 0
-        async for chunk in chunks:
-            await self._change(_put(self._chunk_key(blob, count), chunk))
-            count += 1
+        try:
+            async for chunk in chunks:
+                await self._change(_put(self._chunk_key(blob, count), chunk))
+                count += 1
+        except NoSpaceError:  # otherwise these chunks stay until two more snapshots have fitted
+            await self._delete(self._chunk_key(blob), self._chunk_key(blob + 1))
+            raise
         return [blob, count]
 
     async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
@@ -393,8 +408,7 @@ class EtcdStore:
 
     async def trim_blobs(self, reference: Any) -> None:
         """Delete the blobs that began earlier."""
-        response = await self._change(_delete(self._chunk_key(0), self._chunk_key(reference[0])))
-        if response.responses[0].response_delete_range.deleted:
+        if await self._delete(self._chunk_key(0), self._chunk_key(reference[0])):
             await self._compact()
 
     async def read_manifest(self) -> tuple[bytes, int]:
@@ -428,6 +442,19 @@ class EtcdStore:
         entries = (await self._range(start, _end(start))).kvs
         return [Member(*json.loads(entry.value)) for entry in entries]
 
+    async def measure_space(self) -> Space:
+        """Compare etcd's size with its quota, which it tells only since 3.6."""
+        status = await self._open_link.call(pb.StatusRequest())
+        limit, setting = status.dbSizeQuota, "etcd's --quota-backend-bytes"
+        if limit <= 0:
+            limit, setting = (
+                self._options.quota_bytes,
+                f"{setting}, going by the option quota_bytes",
+            )
+        # etcd reuses the free pages of its file, but not while the alarm is raised.
+        is_full = any("NOSPACE" in one for one in status.errors)
+        return Space(max(status.dbSize, limit) if is_full else status.dbSizeInUse, limit, setting)
+
     async def describe(self) -> Mapping[str, Any]:
         """Return the member in use and, if the user may see them, the leader and the size."""
         link = self._open_link
@@ -451,10 +478,6 @@ def _end(prefix: bytes) -> bytes:
 
 def _put(key: bytes, value: bytes, **options: Any) -> Any:
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, **options))
-
-
-def _delete(start: bytes, end: bytes) -> Any:
-    return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=start, range_end=end))
 
 
 def _tag_and_size(entry: Any) -> tuple[int, int]:

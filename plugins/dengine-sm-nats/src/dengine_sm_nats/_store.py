@@ -34,18 +34,21 @@ from dengine_sm.log.store import (
     Member,
     Place,
     Record,
+    Space,
     StoreFullError,
     StoreUnavailableError,
 )
 from dengine_sm_nats._formats import CREATED_KEY, SNAPSHOTS, identity_of
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.reader import Reader
-from dengine_sm_nats.servers import FAILURES, Servers, translated
+from dengine_sm_nats.servers import FAILURES, Servers, monitor, translated
 
 HEADER_BYTES = 256
 """More than the headers of a message, which count towards `max_payload`."""
 _STORED_BYTES = 200
 """More than what the servers store with a message beside its data."""
+_FIRST_BARRIERS = 16
+"""So many of a connection may use the room for marks, so that tools can open a full stream."""
 
 
 class NatsStore:
@@ -83,7 +86,7 @@ class NatsStore:
         """The key that was sent last, and the lane as it was before."""
         self._vouched = self._last_read = (Place(), 0)
         """Places that the stream had, each with the connection that showed it."""
-        self._room_bytes = 0.0
+        self._room_bytes, self._barriers = 0.0, 0
         await self.servers.open()
         await self.servers.refuse_unknown(self._blobs, SNAPSHOTS)
 
@@ -173,8 +176,8 @@ class NatsStore:
             await self._info()
             if self._room_bytes + reserve_bytes <= 0:
                 raise StoreFullError(
-                    f"{self.name} is full, with {self.max_bytes} bytes; the snapshot that is due "
-                    "now makes room"
+                    f"{self.name} is full, with {self.max_bytes} bytes; unless the next snapshot "
+                    "makes room, raise its max_bytes"
                 )
         self._room_bytes -= size_bytes + _STORED_BYTES
 
@@ -209,7 +212,8 @@ class NatsStore:
         return await self._barrier(after)
 
     async def _barrier(self, after: Place) -> int:
-        await self._take_room(0, self.max_bytes / 16)
+        self._barriers += 1
+        await self._take_room(0, self.max_bytes / (16 if self._barriers > _FIRST_BARRIERS else 9))
         sequence, _ = await self.servers.publish(f"{self._name}.barrier", b"")
         if sequence <= after.position:
             raise DataLossError(f"a new message is number {sequence}, it has read {after.position}")
@@ -366,6 +370,27 @@ class NatsStore:
             return int(answer.data)
         except (*FAILURES, ValueError):  # no other node runs
             return 0
+
+    async def measure_space(self) -> Space | None:
+        """Return the fullest of the two streams, the account, and the monitored servers."""
+        js, addresses = self.servers.js, self._options.monitoring
+        with translated():
+            streams = await self._info(), await js.stream_info(self._blobs)
+        spaces = [
+            Space(one.state.bytes, one.config.max_bytes or 0, f"max_bytes of {one.config.name!r}")
+            for one in streams
+        ]
+        with suppress(*FAILURES):  # the user may lack the permission
+            account = json.loads((await self.servers.client.request("$JS.API.INFO", b"", 1)).data)
+            tier = account.get("tiers", {}).get(f"R{self._options.replicas}", account)
+            limit = tier.get("limits", {}).get("max_storage", 0)
+            spaces.append(Space(tier.get("storage", 0), limit, "max_file of the account"))
+        asked = (asyncio.to_thread(monitor, one, "/jsz") for one in addresses)
+        for server in await asyncio.gather(*asked):
+            limit = server.get("config", {}).get("max_storage", 0)
+            spaces.append(Space(server.get("storage", 0), limit, "max_file_store of a server"))
+        limited = (one for one in spaces if one.limit_bytes > 0)
+        return max(limited, key=lambda one: one.used_bytes / one.limit_bytes, default=None)
 
     async def describe(self) -> Mapping[str, Any]:
         """Return the stream's size, leader and copies."""

@@ -23,7 +23,7 @@ from nats.js.api import DiscardPolicy, Header, StreamConfig, StreamInfo
 from nats.js.errors import APIError, BadRequestError, NoStreamResponseError, NotFoundError
 
 from dengine_sm.errors import CommitLogError
-from dengine_sm.log.store import MissingLogError, StoreUnavailableError
+from dengine_sm.log.store import MissingLogError, StoreFullError, StoreUnavailableError
 from dengine_sm.plugin_support import InDoubtError as InDoubtError
 from dengine_sm.plugin_support import RetryPolicy
 from dengine_sm_nats._formats import (
@@ -59,7 +59,10 @@ _MAX_BYTES_REQUIRED = 10113
 _NOT_CLUSTERED = 10074
 _LEAST_PAYLOAD_BYTES = 64 << 10
 _WRONG_LAST_SEQUENCE = 10071
-_FULL_OR_TOO_LARGE = (10002, 10047, 10054, 10077)
+_ACCOUNT_FULL = (10002, 10047)
+_SERVER_FULL = 10023
+_NOT_STORED = (10054, 10077)
+_LIMITS = "raise the account's max_file or the servers' max_file_store"
 _LOST = "the servers have lost what was acknowledged, or are others"
 
 _SAFE: dict[str, tuple[object, ...]] = {
@@ -78,6 +81,12 @@ _SAFE: dict[str, tuple[object, ...]] = {
 """Settings with which a stream keeps every message, and only ours; the usual value first."""
 
 T = TypeVar("T")
+
+
+class _NoStorageError(StoreFullError):
+    """The stream of snapshots, the account or a server is full."""
+
+    is_of_records = False
 
 
 @contextmanager
@@ -424,8 +433,19 @@ class Servers:
             if isinstance(exc, APIError):
                 if exc.err_code == _WRONG_LAST_SEQUENCE and after is not None:
                     return int(str(exc.description).rpartition(" ")[2]), False
-                if exc.err_code in _FULL_OR_TOO_LARGE:
-                    text = f"the servers refused a message on {subject!r}: {exc.description}"
+                text = f"the servers refused a message on {subject!r}: {exc.description}"
+                is_record = subject.startswith(f"{self._options.stream}.")
+                if "maximum bytes exceeded" in text:
+                    kind = StoreFullError if is_record else _NoStorageError
+                    raise kind(f"{text}, so the stream is full; raise its max_bytes") from exc
+                if exc.err_code in (*_ACCOUNT_FULL, _SERVER_FULL):
+                    text += f", so their storage is full; {_LIMITS}"
+                    # One full server does not show that the other replicas lack a command.
+                    is_replicated = self._options.replicas > 1 and ".log." in subject and data
+                    if exc.err_code == _SERVER_FULL and is_replicated:
+                        raise StoreUnavailableError(text) from exc
+                    raise _NoStorageError(text) from exc
+                if exc.err_code in _NOT_STORED:
                     raise CommitLogError(text, is_lasting=exc.err_code == _TOO_LARGE) from exc
             text = f"the servers did not report the outcome of a message ({exc})"
             raise StoreUnavailableError(text) from exc

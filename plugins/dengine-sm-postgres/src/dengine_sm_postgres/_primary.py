@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.log.store import StoreFullError, StoreUnavailableError
 from dengine_sm_postgres._connection import Address, Connection, ServerError, addresses_of, connect
 from dengine_sm_postgres._dsn import SETTINGS
 from dengine_sm_postgres._settings import for_session, for_transaction
@@ -60,6 +60,12 @@ _CONNECT_S, _FIRST_CONNECT_S, _PROBE_LIMIT_S = 3.0, 10.0, 3.0
 _CONNECTIONS, _IDLE_CONNECTIONS, _SURPLUS_S = 5, 2, 2.0
 
 logger = logging.getLogger("dengine_sm.log")
+
+
+class _DiskFullError(StoreFullError):
+    """Deleted rows make room only after a vacuum."""
+
+    is_of_records = False
 
 
 class Primary:
@@ -488,6 +494,9 @@ class Primary:
         if self._may_be_rotation(error):  # the connections that this node has still work
             self._report(text)
             return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
+        if state == "53100":
+            advice = "enlarge its disk, or VACUUM the log's tables after history was deleted"
+            return _DiskFullError(f"{text}; the database is full: {advice}")
         if _is_final(error):
             return CommitLogError(text, is_lasting=_is_lasting(error))
         self._needs_transactions |= state in _OF_SETTINGS

@@ -18,6 +18,7 @@ from dengine_sm.log.store import (
     MissingLogError,
     Place,
     Record,
+    StoreFullError,
     StoreUnavailableError,
 )
 from dengine_sm_postgres import PostgresLogOptions
@@ -259,11 +260,15 @@ class PostgresStore:
         """Store a row for each chunk; return the blob's id, and how many there are."""
         await self._checked(_SKIP_USED_IDS)
         [(id,)], number = await self._checked("SELECT nextval('{s}.blob_ids') WHERE {ok}"), 0
-        async for chunk in chunks:
-            await self._checked(
-                "INSERT INTO {s}.blobs SELECT $1, $2, $3 WHERE {ok}", id, number, chunk
-            )
-            number += 1
+        try:
+            async for chunk in chunks:
+                await self._checked(
+                    "INSERT INTO {s}.blobs SELECT $1, $2, $3 WHERE {ok}", id, number, chunk
+                )
+                number += 1
+        except StoreFullError:  # otherwise these chunks stay until two more snapshots have fitted
+            await self._checked("DELETE FROM {s}.blobs WHERE id = $1 AND {ok}", id)
+            raise
         return [id, number]
 
     async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:

@@ -1,0 +1,206 @@
+"""Warns before a store is full, and then deletes the history that the user has given up.
+
+History is usually deleted after a new snapshot. A full store has no room for one, and may not even
+take a lower retention or a shorter manifest. So this deletes first, and needs no write. It keeps
+the two newest published snapshots, and the log after the older one; `StoreFullError` has the one
+exception.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from dengine_sm._base.signatures import offered
+from dengine_sm._base.ticks import until_tick
+from dengine_sm.config import HistorySection
+from dengine_sm.errors import DEngineError
+from dengine_sm.log._follower import Follower
+from dengine_sm.log._records import Retention, retention_in
+from dengine_sm.log._retention import LEAST, published_count
+from dengine_sm.log._snapshot_manifest import Published
+from dengine_sm.log._store_client import REMEDY, StoreClient
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import LogStore, Place, Space, StoreFullError, SupportsSpace
+
+_WARNING_RATIO = 0.7
+"""Without a retention, the records take up to two thirds of `max_bytes`."""
+_POLL_S = 1.0
+_MEASURE_S = 30.0
+_STEP_RATIO = 0.02
+"""It measures sooner when records have taken this part of the limit."""
+_ANSWER_S = 5.0
+_REPEAT_S = 3600.0
+_EMPTY_READS = 3
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+class Wanted(NamedTuple):
+    """What a node wants to keep."""
+
+    limits: HistorySection
+    snapshot_bytes: int = 0
+    """The size of its newest snapshot; 0 if it has none."""
+    min_log_bytes: int = 0
+    is_purge: bool = False
+
+
+class StoreSpace:
+    """The space of one node's store."""
+
+    def __init__(self, client: StoreClient, follower: Follower) -> None:
+        self._client, self._follower = client, follower
+        self.wanted: Callable[[HistorySection], Wanted] = Wanted
+        """Is given the retention that the log stores; the node sets it."""
+        self.begin(lambda format: False)
+
+    def begin(self, is_own: Callable[[str], bool]) -> None:
+        """Start anew; `is_own` tells whether a snapshot format is that of this application."""
+        self._is_own, self._freeing = is_own, asyncio.Lock()
+        self.is_opening = True
+        """Until the log is open, nothing follows it, and its header may be unchecked."""
+        self._freed_to = 0
+        self._fetched_size: tuple[Published, int] | None = None
+        self._is_refused = False
+        self._may_list_deleted = True
+        """Whether a full store may have kept any node from shortening the manifest."""
+        self._warned_s = -math.inf
+        self.measured: Space | None = None
+        self._stuck_at: list[Published] | None = None
+        """The newest snapshot, if any, when a record was refused for want of another one."""
+
+    @property
+    def needs_snapshot(self) -> bool:
+        """Whether the records are full, and another snapshot would let some of them go."""
+        return self._stuck_at == self._follower.published[:1]
+
+    @property
+    def used_ratio(self) -> float:
+        """The part of its limit that the store has used; 0 if that is not known."""
+        return _ratio(self.measured)
+
+    async def watch(self) -> None:
+        """Measure the store now and then; when it is nearly full, free it or else warn."""
+        follower, measured_s, seen = self._follower, -math.inf, None
+        while True:
+            await asyncio.sleep(until_tick(_POLL_S))
+            step_bytes = self.measured.limit_bytes * _STEP_RATIO if self.measured else math.inf
+            now = follower.decoder.read_bytes // step_bytes, follower.published[:1]
+            is_short = self._is_refused or self.used_ratio >= _WARNING_RATIO
+            if is_short or now != seen or time.monotonic() > measured_s + _MEASURE_S:
+                measured_s, seen, self._is_refused = time.monotonic(), now, False
+                with suppress(DEngineError):  # an outage has its own warning
+                    await self._look()
+
+    async def _look(self) -> None:
+        self.measured = await measure(self._client.store) or self.measured
+        if not (warning := _warning(self.measured)):
+            self._warned_s = -math.inf
+        elif not await self.free() and time.monotonic() > self._warned_s + _REPEAT_S:
+            self._warned_s = time.monotonic()
+            logger.warning("%s: %s", self._client.store.name, warning)
+        if self._may_list_deleted and len(self._follower.published) > LEAST:
+            self._follower.published = await self._client.manifest.forget_deleted()
+        self._may_list_deleted = self.used_ratio >= 1
+
+    async def free(self, refusal: StoreFullError | None = None) -> bool:
+        """Delete what is not retained; tell whether that may have made room."""
+        self._is_refused |= refusal is not None
+        freed_to = self._freed_to
+        async with self._freeing:
+            if self._freed_to == freed_to:  # else another call has just made room
+                with suppress(PurgedError):  # another node has
+                    await self._free(is_for_record=bool(refusal and refusal.is_of_records))
+        return self._freed_to > freed_to
+
+    async def _free(self, *, is_for_record: bool) -> None:
+        manifest = self._client.manifest
+        if not (published := await manifest.published()):
+            self._stuck_at = [] if is_for_record else None
+            return
+        if (wanted := await self._wanted(newest := published[0])) is None:
+            return
+        count_of = partial(published_count, *wanted[:3])
+        count = count_of(times_ms := [one.position.time_ms for one in published])
+        if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
+            await manifest.delete_before(published[count - 1])
+            self._follower.published, self._may_list_deleted = published[:count], True
+            self._freed_to = published[count - 1].position.sequence
+            if count < len(published):
+                text = "%s: the history before position %d is not retained, and was deleted"
+                logger.info(text, self._client.store.name, published[count - 1].position.index)
+        elif is_for_record:
+            retains_none = wanted.limits == HistorySection() and not wanted.is_purge
+            if retains_none and newest.position.sequence > self._freed_to:
+                await self._client.trim(newest)  # the store may have no room for a snapshot's mark
+                self._freed_to = newest.position.sequence
+            elif count_of([time.time_ns() // 10**6, *times_ms]) == LEAST:
+                self._follower.published, self._stuck_at = published, [newest]
+
+    async def _wanted(self, newest: Published) -> Wanted | None:
+        """Return what to keep; None if this node cannot know, as when it lags."""
+        follower = self._follower
+        if self.is_opening:
+            if not self._is_own(newest.metadata.format):
+                return None
+            stored = await self._read_retention(Place(newest.position.sequence))
+        elif follower.has_caught_up and follower.decoder.position.index >= newest.position.index:
+            stored = follower.decoder.retention
+        else:
+            return None
+        wanted = self.wanted(HistorySection(*stored[1:]))
+        if wanted.snapshot_bytes or not wanted.limits.max_bytes:
+            return wanted
+        if self._fetched_size is None or self._fetched_size[0] != newest:
+            self._fetched_size = newest, await self._client.manifest.size_of(newest)
+        return wanted._replace(snapshot_bytes=self._fetched_size[1])
+
+    async def _read_retention(self, place: Place) -> Retention:
+        """Read to the end of the log; if the store is too full to tell that, until it is silent."""
+        client, found, tail, empty_reads = self._client, Retention(), None, 0
+        with suppress(StoreFullError):
+            tail = await client.retry.call("find the log's end", partial(client.store.tail, place))
+        while empty_reads < _EMPTY_READS if tail is None else place.position < tail:
+            records = await client.retry.call("read the log", partial(client.read, place))
+            empty_reads = 0 if records else empty_reads + 1
+            place = Place(*records[-1][:2]) if records else place
+            found = max([found, *map(retention_in, records)])
+        return found
+
+
+async def measure(store: LogStore) -> Space | None:
+    """Ask how full a store is; None if it does not tell."""
+    with suppress(Exception):  # also a bug of the store, which must not stop the node
+        if (measuring := offered(store, SupportsSpace)) is not None:
+            space = await asyncio.wait_for(measuring.measure_space(), _ANSWER_S)
+            return space if space and space.limit_bytes > 0 else None
+    return None
+
+
+def with_space(described: dict[str, Any], space: Space | None) -> dict[str, Any]:
+    """Add the used space to a store's description, and a warning if it is nearly full."""
+    if space is None:
+        return described
+    warning = ". ".join(filter(None, [_warning(space), described.get("warning")]))
+    sizes = {"used_bytes": space.used_bytes, "limit_bytes": space.limit_bytes}
+    return described | sizes | ({"warning": warning} if warning else {})
+
+
+def _ratio(space: Space | None) -> float:
+    return space.used_bytes / space.limit_bytes if space else 0.0
+
+
+def _warning(space: Space | None) -> str:
+    if space is None or _ratio(space) < _WARNING_RATIO:
+        return ""
+    return (
+        f"the store is {_ratio(space):.0%} full, with {space.used_bytes} of {space.limit_bytes} "
+        f"bytes ({space.setting}), and a full one refuses commands. Raise that limit. {REMEDY}"
+    )
