@@ -299,6 +299,24 @@ def test_the_log_remembers_the_retention_for_hosts_without_one(on):
         until(lambda: core(shorter).log.retention.max_age_s == 3600)
 
 
+@pytest.mark.slow
+def test_a_retention_that_a_full_store_has_refused_is_stored_by_the_next_host(on, url):
+    with on("a", history=HistorySection("30d"), host=True) as service:
+        until(lambda: core(service).log.retention.set_ns)
+    resolve(url).store_history(HistorySection("1h"))  # as a waiting worker does
+
+    with on("a", history=HistorySection("1h")) as successor:
+        until(lambda: core(successor).log.retention.max_age_s == 3600)
+
+
+@pytest.mark.slow
+def test_a_script_that_only_reads_gives_up_no_history_in_a_full_store(on):
+    with on("a", history=HistorySection("1h")) as script:
+        assert hosting(script).new_retention() is None
+        script.execute(Counter.add)
+        assert hosting(script).new_retention() == HistorySection("1h")
+
+
 def test_unused_caches_are_deleted_and_nothing_else(on, url):
     root, long_ago = resolve(url).path.parent, time.time() - 8 * 86_400
     names = "cache-" + "0" * 20, "cache-" + "1" * 20, "mine"
