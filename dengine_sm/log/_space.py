@@ -89,7 +89,8 @@ class StoreSpace:
     async def watch(self) -> None:
         """Measure the store now and then; when it is nearly full, free it or else warn."""
         follower, measured_s, seen = self._follower, -math.inf, None
-        while True:
+        task = asyncio.current_task()
+        while task and not task.cancelling():  # a store may swallow the cancellation
             await asyncio.sleep(until_tick(_POLL_S))
             step_bytes = self.measured.limit_bytes * _STEP_RATIO if self.measured else math.inf
             now = follower.decoder.read_bytes // step_bytes, follower.published[:1]
@@ -179,7 +180,8 @@ async def measure(store: LogStore) -> Space | None:
     """Ask how full a store is; None if it does not tell."""
     with suppress(Exception):  # also a bug of the store, which must not stop the node
         if (measuring := offered(store, SupportsSpace)) is not None:
-            space = await asyncio.wait_for(measuring.measure_space(), _ANSWER_S)
+            async with asyncio.timeout(_ANSWER_S):
+                space = await measuring.measure_space()
             return space if space and space.limit_bytes > 0 else None
     return None
 

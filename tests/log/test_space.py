@@ -1,5 +1,6 @@
 """What nodes delete in a full store, and what they keep."""
 
+import asyncio
 from contextlib import AsyncExitStack, suppress
 
 import pytest
@@ -137,6 +138,21 @@ async def test_a_stopped_host_returns_after_an_unfinished_purge(start):
 
     assert await node.query_bytes(b"total") == b"5"
     await until_async(lambda: node.status().first_index == 5)
+
+
+async def test_a_node_stops_although_its_store_swallows_a_cancellation(start):
+    async def measure_space():
+        asked.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    node, asked = await start("a"), asyncio.Event()
+    core_of(node).log.store.measure_space = measure_space
+    await asked.wait()
+
+    await node.stop()
+
+    assert not node.status().running
 
 
 async def test_without_a_retention_full_records_are_trimmed_to_the_newest_snapshot(start):
