@@ -220,7 +220,9 @@ def test_old_workers_serve_on_if_a_new_one_cannot_load(request, place, opened, m
 
 def test_a_standby_runs_the_loaders_trial_once(data, machine, monkeypatch):
     trials, check = [], load.check_machine
-    monkeypatch.setattr(load, "check_machine", lambda *args: trials.append(1) or check(*args))
+    monkeypatch.setattr(
+        load, "check_machine", lambda *args, **more: trials.append(1) or check(*args, **more)
+    )
     data.mkdir()
 
     with ExitStack() as stack:
