@@ -101,9 +101,13 @@ def given_machine(machine: Any, section: StateMachineSection) -> MachineSource:
     if is_instance:
         check_instance(name, machine := adapter_of(machine))
         return MachineSource(name, lambda _: machine, Survives.NOTHING, is_one_instance=True)
+    return _checked(MachineSource(name, machine, declared_survives(machine)))
+
+
+def declared_survives(machine: object) -> Survives:
+    """Return what a class or a factory declares that its state survives."""
     declared = attribute(machine, "survives")
-    survives = next((one for one in Survives if declared in (one, one.value)), Survives.NOTHING)
-    return _checked(MachineSource(name, machine, survives))
+    return next((one for one in Survives if declared in (one, one.value)), Survives.NOTHING)
 
 
 def machine_on_storage(

@@ -195,20 +195,17 @@ class Runner(ABC):
             raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
         self.saved = self.last, outline_of(self.machine(), self._root)
 
-    def report_differences(self, original: Runner) -> None:
-        """After `load`, warn of each attribute that is not as it was at the original's `save`."""
+    def differences_from(self, original: Runner) -> list[str]:
+        """After `load`, return the attributes that are not as at the original's `save`."""
         last, outline = original.saved
-        for name in differences(outline, self.machine()) if last == self.last else ():
-            if name not in self._not_state:
-                place = defined_at(self.machine(), "save")
-                warn_once(
-                    "dengine_sm.snapshots",
-                    _NOT_KEPT,
-                    self.cls.__name__,
-                    name,
-                    place,
-                    source=self.cls,
-                )
+        names = differences(outline, self.machine()) if last == self.last else ()
+        return [name for name in names if name not in self._not_state]
+
+    def report_differences(self, original: Runner) -> None:
+        """Warn of each of those attributes."""
+        for name in self.differences_from(original):
+            arguments = self.cls.__name__, name, defined_at(self.machine(), "save")
+            warn_once("dengine_sm.snapshots", _NOT_KEPT, *arguments, source=self.cls)
 
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
         """Call `load`; if that fails, the state is empty again."""

@@ -2,6 +2,7 @@
 
 _suite.py       StateMachineTests, the class to inherit from
 _checks/        a check for each clause
+_first_pass/    the cheap part of each clause, which runs first and names the cause
 workload.py     the commands that the kit applies, and how it reads the state
 _harness/       one run of a check: the subject under test, its findings, and the verdict
 _faults/        kills, power loss, full disks, and the detector of nondeterminism
@@ -13,7 +14,7 @@ _log_store/     LogStoreTests, for the store of a shared log
 _backup_target/ BackupTargetTests, for the target of a backup
 _hosts/         the processes and faults with which those two live the life of a node
 _report.py      the result of `dengine-sm conformance`
-_machine_class.py  whether that command checks a `Machine`
+_machine_class.py  the class that this command names
 
 `MachineTests`, for a `Machine` class, is in `application/_hosted/conformance/`.
 """

@@ -1,15 +1,34 @@
-"""Tells whether the kit was asked to check a `Machine`, and only then loads the checks for one."""
+"""The class that the kit was asked to check; only a `Machine` loads the checks for one."""
 
 from __future__ import annotations
 
 import functools
+from collections.abc import Mapping
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+import attrs
+
+from dengine_sm._base.format_names import MachineKind
+from dengine_sm._base.inputs import import_object
 from dengine_sm._base.signatures import offered
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm._loader.load import backend_source, declared_survives
+from dengine_sm._loader.source import MachineSource
+from dengine_sm._loader.traits import traits_of
+from dengine_sm._loader.trial_run import check_machine
+from dengine_sm._simple.plain import is_plain
+from dengine_sm.conformance._harness.subject import (
+    HOW_TO_GIVE_EXAMPLES,
+    Subject,
+    given_examples,
+    installed_subject,
+    key_reads,
+    with_given_examples,
+)
 from dengine_sm.contract import SupportsOperations, Survives
+from dengine_sm.errors import ConfigError
+from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.plugins import GROUP, Backend, find
 
 if TYPE_CHECKING:
@@ -21,15 +40,26 @@ def names_a_class(name: str) -> bool:
     return ":" in name and not entry_points(group=GROUP, name=name)
 
 
+def _imported(place: str) -> Any:
+    try:
+        return import_object(place)
+    except ValueError as exc:
+        raise ConfigError(f"{place}: {exc}") from exc
+
+
 def machine_tests_of(name: str) -> type[MachineTests] | None:
     """Return the tests of an application; None for a backend that is no `Machine`.
 
     Raises:
-        ConfigError: MODULE:CLASS is neither a `Machine` nor a subclass of `MachineTests`.
+        ConfigError: MODULE:CLASS cannot be imported.
         PluginError: there is no such backend.
     """
     machine = None
-    if not names_a_class(name):
+    if names_a_class(name):
+        bases = getattr(_imported(name), "__mro__", ())
+        if not any(base.__module__.startswith("dengine_sm.application") for base in bases):
+            return None
+    else:
         backend = find(Backend, name)
         machine = backend.create(Path(), backend.options()) if backend.on_engine else None
         if offered(machine, SupportsOperations) is None:
@@ -43,11 +73,53 @@ def machine_tests_of(name: str) -> type[MachineTests] | None:
 
 
 def class_subject(place: str) -> Subject:
-    """Return the subject for MODULE:CLASS, with its state in memory."""
-    from dengine_sm.application import Application
-
-    tests = machine_tests_of(place)
-    assert tests is not None
-    create = functools.partial(Application, tests.machine)
+    """Return the subject for MODULE:CLASS: a state machine of any kind, or a storage engine."""
     load = functools.partial(class_subject, place)
-    return Subject(create, Survives.NOTHING, tests.workload, load)
+    if tests := machine_tests_of(place):
+        from dengine_sm.application import Application
+
+        create = functools.partial(Application, tests.machine)
+        return Subject(create, Survives.NOTHING, tests.workload, load)
+    factory = found = _imported(place)
+    if all(hasattr(found, one) for one in ("open", "write", "view")):
+        factory = functools.partial(_on_engine, found)
+    elif not callable(found) or hasattr(found, "open_state_machine"):
+        raise ConfigError(
+            f"{place}: expected the class of a state machine or of an engine, observed "
+            f"{found!r:.80}; pytest runs a StateMachineTests class"
+        )
+    workload = with_given_examples(place, None)
+    if (
+        workload
+        and hasattr(found, "apply_chunk")
+        and not (is_plain(found) or hasattr(found, "handle_query"))
+    ):
+        workload = attrs.evolve(workload, reads=key_reads(workload.queries), queries=())
+    return Subject(factory, declared_survives(found), workload, load)
+
+
+def _on_engine(engine: Any, directory: Path) -> KeyValueStateMachine:
+    return KeyValueStateMachine(directory, engine(directory))
+
+
+def check_subject(name: str, options: Mapping[str, Any]) -> None:
+    """Check a backend or a class as a node does, and that the kit has commands for it.
+
+    Raises:
+        ConfigError, PluginError: the kit cannot test it.
+    """
+    if not names_a_class(name):
+        backend_source(name, options)
+    if machine_tests_of(name):
+        if any(given_examples()):
+            raise ConfigError(
+                f"{name} is a Machine, whose calls the kit draws; expected no --command or --query"
+            )
+    elif names_a_class(name):
+        subject = class_subject(name)
+        check_machine(name, subject.create, subject.survives)
+        sample = MachineSource(name, subject.create, subject.survives).sample()
+        if subject.workload is None and traits_of(sample).kind is MachineKind.CUSTOM:
+            raise ConfigError(f"{name} is a custom state machine: {HOW_TO_GIVE_EXAMPLES}")
+    elif any(given_examples()):
+        installed_subject(name, options)

@@ -19,6 +19,7 @@ from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.read import ReadChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._checks.start import StartChecks
+from dengine_sm.conformance._first_pass.causes import causes_for
 from dengine_sm.conformance._harness.base_trial import profile_and_seed, refuse_replacing
 from dengine_sm.conformance._harness.subject import (
     EARLIER_VARIABLE,
@@ -26,6 +27,7 @@ from dengine_sm.conformance._harness.subject import (
     Factory,
     Subject,
     earlier_version,
+    given_examples,
     subject_of_class,
 )
 from dengine_sm.conformance._harness.trial import Trial
@@ -39,7 +41,10 @@ class Fixtures:
     """The fixtures that `StateMachineTests` and `MachineTests` share."""
 
     survives: ClassVar[Survives] = Survives.NOTHING
-    """The worst event that the stored state survives, as the backend declares it."""
+    """The worst event that the stored state survives, as the backend declares it.
+
+    Without this attribute, it is what the class that `open_state_machine` returns declares.
+    """
     workload: ClassVar[Workload | None] = None
     """Commands of a machine that is not key-value."""
 
@@ -77,10 +82,13 @@ class Fixtures:
         )
         plugin = [name, *(f"--option={one}" for one in options)] if name else []
         plugin += [f"--earlier={one}" for one in places]
+        for flag, examples in zip(("--command", "--query"), given_examples(), strict=True):
+            plugin += [f"{flag}={os.fsdecode(one)}" for one in examples]
         profile, seed = profile_and_seed(request)
         with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir=_scratch(profile)) as root:
             trial = Trial(subject, profile, Path(root), seed, conformance_server)
             trial.report_to(request, request.function.clause, plugin)
+            trial.run_check = causes_for(request.node).run
             yield trial
 
 
@@ -95,6 +103,10 @@ class StateMachineTests(  # pytest runs the tests of the last class first
         @pytest.fixture
         def open_state_machine(self):
             return lambda directory: MyMachine(directory)
+
+    Before the first check, short histories test the cheap part of each clause. The first mistake
+    fails one test, and the tests that it could spoil are skipped. A test that is deselected or
+    marked `xfail` hides no other.
 
     Some checks import the class in subprocesses. They are skipped unless it is at module level, and
     its fixture uses no other fixtures. `pytest --pyargs dengine_sm.conformance

@@ -167,7 +167,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
     def reported(name: str) -> Iterator[tuple[str, Any, Any]]:
         stats = terminalreporter.stats
-        for report in (*stats.get("passed", ()), *stats.get("failed", ())):
+        for report in (
+            one for kind in ("passed", "failed", "skipped") for one in stats.get(kind, ())
+        ):
             properties = getattr(report, "user_properties", ())
             is_ours = {"clause", "reproduce"} <= {key for key, _ in properties}
             for value in (value for key, value in properties if is_ours and key == name):
@@ -179,6 +181,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             for line in (*lines, *advice):
                 terminalreporter.write_line(line)
 
+    # Each worker of pytest-xdist reports the same.
+    exercised = [line for tests, _, one in reported("exercised") for line in _exercised(tests, one)]
+    section("exercised by the short histories", [*dict.fromkeys(exercised)], yellow=False)
     section(
         "commands and queries that never succeeded",
         [
@@ -211,6 +216,17 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         ],
         yellow=False,
     )
+
+
+def _exercised(tests: str, counts: dict[str, Any]) -> Iterator[str]:
+    text = "commands: {accepted:,} accepted, {rejected:,} rejected; distinct states: {states:,}"
+    snapshots = f"; snapshots: {counts['snapshots']:,}" * bool(counts["snapshots"])
+    yield f"{tests}: {text.format_map(counts)}{snapshots}"
+    if not counts["accepted"]:
+        yield f"{tests}: no command was accepted, so the state was never tested"
+    for kind in ("never_accepted", "never_answered"):
+        for one in counts[kind]:
+            yield f"{tests}: {kind.replace('_', ' ')}: {one['example']}: {one['reason']}"
 
 
 class _Fixtures:

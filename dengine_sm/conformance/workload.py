@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -41,15 +41,19 @@ class Workload:
 
     Workload(
         name="counter",
-        commands=st.sampled_from([b"1", b"20", b"-5", b"nonsense"]),
-        reads={"total": lambda machine: machine.get(b"total")},
+        commands=[b"1", b"20", b"-5", b"nonsense"],
+        queries=[b"total"],
     )
     """
 
     name: str
-    commands: strategies.SearchStrategy[bytes]
-    """Commands that affect each other, a few that are rejected, and a few malformed ones."""
-    reads: Mapping[str, Callable[[Any], Any]] = _NO_READS
+    commands: Sequence[bytes] | strategies.SearchStrategy[bytes] = attrs.field()
+    """Commands that affect each other, and a few that are rejected.
+
+    Give a list of examples, in an order in which the machine accepts them. The kit shuffles and
+    repeats them, and varies their names, numbers and dates. A Hypothesis strategy works too.
+    """
+    reads: Mapping[str, Callable[[Any], Any]] = attrs.field(default=_NO_READS)
     """Reads that show the whole state together. Each is one call, so one point in time."""
     model: Callable[[], Model] | None = None
     """Gives the expected results. Without it, another machine does, which gets single entries."""
@@ -72,6 +76,24 @@ class Workload:
     Their answers are part of the state in every check, as those of `reads` are. With queries,
     `reads` is optional. A `model` need not answer them.
     """
+
+    @commands.validator
+    def _check_commands(self, _: object, commands: object) -> None:
+        if isinstance(commands, Iterable) and not (
+            isinstance(commands, list | tuple) and {*map(type, commands)} == {bytes}
+        ):
+            raise TypeError(
+                "expected commands as a list of bytes, such as [b'add 5'], or as a Hypothesis "
+                f"strategy, observed {commands!r:.200}"
+            )
+
+    @reads.validator
+    def _check_reads(self, _: object, reads: object) -> None:
+        if not isinstance(reads, Mapping) or not all(map(callable, reads.values())):
+            raise TypeError(
+                "expected reads as a dict of functions, such as {'a': lambda machine: "
+                f"machine.get(b'a')}}, or else queries=[...]; observed {reads!r:.200}"
+            )
 
     @queries.validator
     def _check_queries(self, _: object, queries: object) -> None:

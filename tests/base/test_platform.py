@@ -19,8 +19,8 @@ ROOT = Path(__file__).parents[2]
 def mac(tmp_path):
     (tmp_path / "private").mkdir()
     (tmp_path / "tmp").symlink_to("private")
-    example = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
-    (tmp_path / "readme.py").write_text(example[1])
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
+    (tmp_path / "readme.py").write_text("".join(blocks))
     return Shell(
         tmp_path,
         Path(sys.executable).parent,

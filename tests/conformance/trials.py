@@ -18,7 +18,9 @@ class SharedForkServer(ForkServer):
     """Serves all subjects. The kit starts a server for each, which takes a second."""
 
     def __init__(self):
-        subjects = (f"conformance.{name}" for name in ("broken", "broken_engines", "lives"))
+        subjects = (
+            f"conformance.{name}" for name in ("broken", "broken_engines", "lives", "ordinary")
+        )
         super().__init__(dict, "dengine_sm.conformance._suite", __name__, *subjects)
 
     def of(self, load):

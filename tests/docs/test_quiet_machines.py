@@ -15,7 +15,7 @@ GUIDE = "docs/plugins/write-a-state-machine.md"
 @pytest.mark.parametrize(
     ("file", "name", "command"),
     [
-        ("README.md", "Counter", b"5"),
+        ("README.md", "Wallet", b"5"),
         (GUIDE, "Wallet", b"5"),
         (GUIDE, "Till", b'{"request_id": "a", "cents": 5}'),
         ("dengine_sm/cli/templates/new/custom.py.tmpl", "Notes", b"put a tea"),

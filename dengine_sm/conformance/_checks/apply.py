@@ -96,6 +96,8 @@ class ApplyChecks:
         run_on_engine(trial, operations.many_writes)
         run_on_engine(trial, operations.large_writes)
         run_on_engine(trial, operations.large_values)
+        if trial.findings:
+            return
 
         def run(case: Case) -> None:
             driver = case.open()
@@ -135,7 +137,7 @@ class ApplyChecks:
         A subclass of the key-value machine gets a sample of these commands in one history. A
         `Machine` gets only the truncated and fixed ones.
         """
-        commands = trial.workload.commands
+        commands = trial.strategy
         damaged = st.builds(_damage, commands, st.integers(0, 99), st.binary(max_size=2))
 
         def run(case: Case) -> None:

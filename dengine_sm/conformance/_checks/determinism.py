@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
 from dengine_sm.conformance._fuzz import hash_seeds
 from dengine_sm.conformance._harness.case import Case
@@ -10,6 +12,7 @@ from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._key_value.model import KeyValueModel
 from dengine_sm.conformance._life.twin import live_beside_a_twin
+from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
 
 
@@ -66,11 +69,7 @@ class DeterminismChecks:
         state on a server. Imports, logging, time zones and installed packages' data are allowed.
         """
         with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
-            process = trial.spawn(apply_watched, trial.directory(), case.chunks)
-            [(found, traffic)] = process
-            for what, place in found.items():
-                case.expect(f"{what} while applying", "not called", place)
-            for place in sorted(traffic):
+            for place in sorted(expect_log_alone(case, case.chunks)):
                 trial.warn(
                     f"{place} uses a socket while applying, as every replica and replay will",
                     "move this call out of apply, unless it only reaches the machine's own storage",
@@ -109,6 +108,17 @@ class DeterminismChecks:
         again = [(encode_command(CompareAndSwap(key, None, b"2")), 0) for key in reversed(keys)]
         with trial.case([together, [(b"", 10)], again[:100], again[100:]]) as case:
             run(case)
+
+
+def expect_log_alone(case: Case, chunks: Sequence[EntryBlock]) -> set[str]:
+    """Apply chunks in a watched process; return the lines that have used an open socket."""
+    traffic: set[str]
+    [(found, traffic)] = case.trial.spawn(apply_watched, case.trial.directory(), chunks)
+    case.note_log(chunks)
+    for what, place in found.items():
+        expected = "only the command, the state, and the entry with its time_ms"
+        case.add(f"{what} while applying", expected, place)
+    return traffic
 
 
 def _keep_deadlines(case: Case) -> None:

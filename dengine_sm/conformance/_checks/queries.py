@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dengine_sm.conformance._faults.nondeterminism import ask_watched
 from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.findings import describe_error, shown
@@ -21,6 +22,17 @@ def change_nothing(case: Case) -> None:
         case.expect_agreement("results after queries", quiet.apply(chunk), asked.apply(chunk))
     case.history.append("handle_query(each query)")
     case.expect_same("the state after queries", quiet.state(), asked.state())
+
+
+def warn_of_clocks(trial: Trial) -> None:
+    """Warn of a query that looks beyond the state; it may only time itself."""
+    if trial.subject.load:
+        with trial.case(trial.sample(60)) as case:
+            for what, place in trial.spawn(ask_watched, trial.directory(), case.chunks):
+                trial.warn(
+                    f"{place} uses {what}, so replicas may give different answers",
+                    "pass the value in the query, or store it in apply",
+                )
 
 
 def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:

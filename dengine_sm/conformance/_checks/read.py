@@ -161,7 +161,8 @@ class ReadChecks:
         A machine that is asked after each chunk must end with the same results and state as one
         that is never asked. Queries from other threads must see whole chunks. Hostile queries,
         which are derived from the workload's queries and commands, must return bytes or raise
-        `QueryError`, and change nothing. Without `Workload.queries`, the clause is not tested.
+        `QueryError`, and change nothing. Without `Workload.queries`, the clause is not tested. A
+        query that reads the clock or uses randomness gets a warning.
         """
         if not trial.workload.queries:
             if offered(trial.unstarted, SupportsQueries) is None:
@@ -169,6 +170,7 @@ class ReadChecks:
             not_tested("the workload has no queries", "give Workload.queries")
         trial.explore(queries.change_nothing)
         if not trial.findings:  # a short history says more
+            queries.warn_of_clocks(trial)
             queries.attack(trial, "query")
             with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
                 expect_whole_chunks(case, query_reads(trial.workload.queries))

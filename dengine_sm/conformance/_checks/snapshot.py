@@ -29,7 +29,7 @@ from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._scale import busy_snapshots, size_checks
 from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, measure, noise
-from dengine_sm.contract import LogId
+from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
 from dengine_sm.snapshots import checksum_of
@@ -63,13 +63,7 @@ class SnapshotChecks:
             driver.apply_all(case.chunks[: case.half])
             directory = trial.directory() / "snapshot"
             metadata = driver.snapshot(directory, case.chunks[case.half :])
-            if metadata.checksum != checksum_of(directory):
-                expected = (
-                    "dengine_sm.snapshots.checksum_of(new_snapshot_dir), of the finished files"
-                )
-                place = defined_at(driver.machine, "generate_snapshot_data")
-                what = "the checksum that generate_snapshot_data() returns"
-                case.add(what, expected, brief(metadata.checksum) + place)
+            if not has_its_checksum(case, metadata, directory):
                 return
             other = case.open(name="another machine")
             other.install(metadata, directory)
@@ -232,6 +226,16 @@ class SnapshotChecks:
             installing = other.machine.apply_snapshot_from_file(metadata, directory)
             case.expect("installing a damaged snapshot", "an error", _error(other, installing))
             case.expect("last_applied() after that", LogId.ZERO, other.last_applied())
+
+
+def has_its_checksum(case: Case, metadata: SnapshotMetadata, directory: Path) -> bool:
+    """Note a finding unless the machine has returned the checksum that a node verifies."""
+    if not (is_right := metadata.checksum == checksum_of(directory)):
+        expected = "dengine_sm.snapshots.checksum_of(new_snapshot_dir), of the finished files"
+        place = defined_at(case.trial.unstarted, "generate_snapshot_data")
+        what = "the checksum that generate_snapshot_data() returns"
+        case.add(what, expected, brief(metadata.checksum) + place)
+    return is_right
 
 
 def _install_and_go_on(case: Case) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._base.processes import held_resources
+from dengine_sm._loader.load import declared_survives
 from dengine_sm.conformance._checks import isolation
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine.long_views import HoldingFixtures
@@ -20,7 +21,7 @@ from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.contract import Entry, SnapshotMetadata
+from dengine_sm.contract import Entry, SnapshotMetadata, Survives
 from dengine_sm.errors import NotRunningError, StorageError
 
 _ROUNDS = 50
@@ -32,6 +33,12 @@ class StartChecks(HoldingFixtures):
     @check("START-1")
     def test_start_1_construction_touches_no_file(self, trial: Trial) -> None:
         """Construct machines on a new directory and on a used one."""
+        declared, tested = declared_survives(type(trial.unstarted)), trial.subject.survives
+        if [*Survives].index(declared) > [*Survives].index(tested):
+            trial.warn(
+                f"the class declares that its state survives {declared.value}, which is not tested",
+                f"set survives = Survives.{declared.name} in its Backend or test class too",
+            )
         used = trial.directory()
         with trial.case(trial.sample(20)) as case:
             driver = case.open(used)

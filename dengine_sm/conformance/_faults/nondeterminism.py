@@ -8,12 +8,10 @@ native libraries are not seen.
 from __future__ import annotations
 
 import _socket
-import ast
 import datetime
 import dis
 import functools
 import gc
-import linecache
 import locale
 import math
 import os
@@ -26,10 +24,9 @@ import time
 import uuid
 import zoneinfo
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from itertools import islice, pairwise
+from itertools import pairwise
 from pathlib import Path
-from types import CodeType, FrameType
+from types import CodeType, FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from dengine_sm.conformance._harness.findings import is_stdlib
@@ -114,11 +111,20 @@ class NondeterminismDetector:
         self._unseeded: dict[int, random.Random] = {}
         self._is_armed = False
         _add_audit_hook()
+        # A profile function is not told the arguments, so these functions are wrapped meanwhile.
+        self._conversions = [
+            (vars(module), function)
+            for module in [*sys.modules.values()]
+            for function in _CONVERSIONS
+            if type(module) is ModuleType and vars(module).get(function.__name__) is function
+        ]
 
     def __enter__(self) -> None:
         self._earlier = sys.getprofile(), threading.getprofile()
         self._unseeded.clear()
         self._is_armed = True
+        for names, function in self._conversions:
+            names[function.__name__] = functools.partial(self._convert, function).__call__
         threading.setprofile(self._profile)  # of threads that begin now
         sys.setprofile(self._profile)
 
@@ -126,6 +132,15 @@ class NondeterminismDetector:
         sys.setprofile(self._earlier[0] if callable(self._earlier[0]) else None)  # not cProfile
         threading.setprofile(self._earlier[1])
         self._is_armed = False
+        for names, function in self._conversions:
+            names[function.__name__] = function
+
+    def _convert(self, function: Any, *args: object) -> object:
+        if sys.getprofile() == self._profile and len(args) < _CONVERSIONS[function] + (
+            None in args
+        ):
+            self._notice(_FUNCTIONS[function], _blamed(sys._getframe(1), _MAY_TIME))
+        return function(*args)
 
     def _profile(self, frame: FrameType, event: str, function: Any) -> None:
         if not self._is_armed:
@@ -246,22 +261,8 @@ def _is_traffic(owner: type, method: str, caller: FrameType) -> bool:
 
 def _is_harmless(function: Any, caller: FrameType) -> bool:
     """Tell whether this call of one of `_FUNCTIONS` gives the same on every host."""
-    if function in _CONVERSIONS:
-        code = caller.f_code
-        _, line, _, column = next(islice(code.co_positions(), caller.f_lasti // 2, None))
-        return _argument_counts(code.co_filename).get((line, column), 0) >= _CONVERSIONS[function]
     # `random.sample` and others need no exact digits.
     return function.__module__ == "math" and is_stdlib(caller.f_code.co_filename)
-
-
-@functools.cache
-def _argument_counts(file: str) -> dict[tuple[int | None, int | None], int]:
-    """Map the end of each call to its number of arguments, which a profile function is not told."""
-    with suppress(SyntaxError, ValueError):
-        nodes = ast.walk(ast.parse("".join(linecache.getlines(file))))
-        calls = (one for one in nodes if isinstance(one, ast.Call))
-        return {(one.end_lineno, one.end_col_offset): len(one.args) for one in calls}
-    return {}
 
 
 @functools.cache
@@ -288,3 +289,18 @@ def apply_watched(
         with detector:
             driver.apply(chunk)
     yield detector.found, detector.traffic
+
+
+def ask_watched(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
+) -> Iterator[tuple[str, str]]:
+    """Read after each chunk; yield each thing that a read looked at, and the line that did."""
+    detector = NondeterminismDetector(directory)
+    with detector:
+        driver = subject.open(directory)
+    detector.found.clear()
+    for chunk in chunks:
+        driver.apply(chunk)
+        with detector:
+            driver.state()
+    yield from detector.found.items()

@@ -9,8 +9,8 @@ import attrs
 
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Reads
-from dengine_sm.conformance._harness.findings import Finding
-from dengine_sm.conformance._harness.replicas import Replicas
+from dengine_sm.conformance._harness.findings import Finding, Steps
+from dengine_sm.conformance._harness.replicas import RESTARTED, Replicas
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
@@ -52,23 +52,29 @@ def shortened(steps: list[T], fails: Callable[[list[T]], object]) -> list[T]:
 def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Finding | None:
     """Return the finding of the fewest entries and renewals; None if it depends on the chunks."""
     trial = case.trial
-    if trial.logs_effects or not _replay(trial, steps, reads)[0]:  # an effect needs all before it
+    if trial.logs_effects or not replay(trial, steps, reads)[0]:  # an effect needs all before it
         return None
-    steps = shortened(steps, lambda fewer: _replay(trial, fewer, reads)[0])
-    finding, rejected = _replay(trial, steps, reads)
+    return blame(trial, shortened(steps, lambda fewer: replay(trial, fewer, reads)[0]), reads)
+
+
+def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
+    """Return the finding of a short history, and the rejected command if that is its cause."""
+    finding, rejected = replay(trial, steps, reads)
     # Only a rejection before the replicas lost their memory can be what they have forgotten.
     renewed = max((at for at, step in enumerate(steps) if step is None), default=0)
     for at, entry in rejected.items():
         without = [*steps[:at], attrs.evolve(entry, data=b""), *steps[at + 1 :]]
-        if finding and at < renewed and _replay(trial, without, reads)[0] is None:
+        if finding and at < renewed and replay(trial, without, reads)[0] is None:
             what = f"a rejected command left something in memory: {finding.what}"
-            cause = f"without the rejected {case.describe(entry.data)}, the replicas agree"
-            return attrs.evolve(finding, what=what, history=(*finding.history, cause))
+            cause = f"without the rejected {trial.describe(entry.data)}, the replicas agree"
+            return attrs.evolve(
+                finding, what=what, history=(*finding.history, cause), clause="APPLY-5"
+            )
     return finding
 
 
-def _replay(
-    trial: Trial, steps: Sequence[Entry | None], reads: Reads | None
+def replay(
+    trial: Trial, steps: Steps, reads: Reads | None
 ) -> tuple[Finding | None, dict[int, Entry]]:
     """Return the first finding, and the rejected entries by their place among the steps."""
     rejected, index = {}, 0
@@ -87,4 +93,7 @@ def _replay(
                 break
         else:
             replicas.compare()
-    return next(iter(case.findings), None), rejected
+    for finding in case.findings:
+        clause = "CRASH-2" if RESTARTED in finding.what else ""
+        return attrs.evolve(finding, clause=clause, steps=steps), rejected
+    return None, rejected

@@ -37,16 +37,19 @@ def vary_the_hash_seed(trial: Trial) -> None:
 
 def _compare(trial: Trial, hash_seed: int, chunks: Chunks) -> list[Finding]:
     with Case(trial, trial.with_settings(chunks)) as case:
-        driver = case.open()
-        process = trial.spawn(replay, trial.directory(), case.chunks, hash_seed=hash_seed)
-        where = "in a process with another hash seed"
-        for chunk, (results, _, state) in zip(case.chunks, process, strict=True):
-            case.expect_same_results(
-                f"result of an entry {where}", chunk, driver.apply(chunk), results
-            )
-            case.expect_same(f"the state {where}", driver.state(), state)
+        expect_same_elsewhere(case, case.chunks, hash_seed)
     trial.discard()
     return case.findings[:1]
+
+
+def expect_same_elsewhere(case: Case, chunks: Sequence[EntryBlock], hash_seed: int = 1) -> None:
+    """Apply chunks here and in another process, and compare after each."""
+    driver = case.open()
+    process = case.trial.spawn(replay, case.trial.directory(), chunks, hash_seed=hash_seed)
+    where = "in a process with another hash seed and time zone"
+    for chunk, (results, _, state) in zip(chunks, process, strict=True):
+        case.expect_same_results(f"result of an entry {where}", chunk, driver.apply(chunk), results)
+        case.expect_same(f"the state {where}", driver.state(), state)
 
 
 def replay(

@@ -5,6 +5,10 @@ findings.py     Finding, the clauses, and the text of a failure
 skips.py        the two reasons to leave a check out
 trial.py        Trial: a run on a state machine, and the decorator `check`
 case.py         Case: one history within such a run
+calls.py        the lines of that history
+source.py       the author's line for a finding
+calendar.py     the times of entries
+tally.py        counts what a run has exercised
 subject.py      the state machine under test
 driver.py       blocking calls to a machine
 replicas.py     machines that restart or install snapshots, beside one that does not

@@ -8,16 +8,16 @@ import random
 import shlex
 import shutil
 import sys
+import tempfile
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import attrs
 import pytest
 
-from dengine_sm.conformance._harness.findings import Finding, failure_text
+from dengine_sm.conformance._harness.findings import MOST_LINES, Finding, failure_text
 from dengine_sm.conformance._harness.watchdog import SAMPLES, TERMINAL, Watchdog
 
 
@@ -37,7 +37,11 @@ class BaseTrial:
         """The first finding for each `Finding.what`."""
         self.properties: list[tuple[str, object]] = []
         """Pytest reports these with the test."""
-        self._reproduce = ""
+        self.clause = ""
+        """The clause that a failure breaks now; empty for that of the check."""
+        self._plugin: Sequence[str] = ()
+        self._tests: list[pytest.Item] = []
+        """The tests that repeat this run."""
 
     def effort(self, quick: int, standard: int, deep: int) -> int:
         """Return the number for the profile."""
@@ -72,22 +76,42 @@ class BaseTrial:
             plugin: the arguments of `dengine-sm conformance` that name an installed plugin; empty
                 for the author's own test class.
         """
-        if plugin:
-            command = ["dengine-sm", "conformance", *plugin, f"--profile={self.profile}", "--"]
-            command += ["-k", request.node.name]
-        else:
-            test = f"{os.path.relpath(request.path)}::{request.node.nodeid.partition('::')[2]}"
-            command = ["pytest", test, f"--dengine-sm-profile={self.profile}"]
-        command += [f"--hypothesis-seed={self.seed}"] if self.seed else []
-        self._reproduce = shlex.join(command)
+        self._plugin, self._tests = plugin, [request.node]
         self.properties = request.node.user_properties
-        self.properties += [("clause", clause), ("reproduce", self._reproduce)]
+        self.properties += [("clause", clause), ("reproduce", self._reproduce())]
         if limit_s := request.config.getoption("--dengine-sm-timeout", None):
             ended = threading.Event()
             watch = threading.Thread(target=self._watch, args=(request, clause, limit_s, ended))
             watch.start()
             request.addfinalizer(watch.join)
             request.addfinalizer(ended.set)  # runs first
+
+    def blame(self, clause: str, test: pytest.Item) -> None:
+        """Report the findings under a clause, which may be that of another test."""
+        self.clause = clause
+        if test not in self._tests:
+            self._tests.append(test)
+            self.properties.append(("reproduce", self._reproduce()))
+
+    def _reproduce(self) -> str:
+        if not self._tests:
+            return ""
+        if self._plugin:
+            command = [
+                "dengine-sm",
+                "conformance",
+                *self._plugin,
+                f"--profile={self.profile}",
+                "--",
+            ]
+            command += ["-k", " or ".join(test.name for test in self._tests)]
+        else:
+            tests = (
+                f"{os.path.relpath(one.path)}::{one.nodeid.partition('::')[2]}"
+                for one in self._tests
+            )
+            command = ["pytest", *tests, f"--dengine-sm-profile={self.profile}"]
+        return shlex.join(command + [f"--hypothesis-seed={self.seed}"] * bool(self.seed))
 
     def _watch(self, request: Any, clause: str, limit_s: float, ended: threading.Event) -> None:
         """Show that a long check goes on. If a call hangs, fail the check and end the run."""
@@ -129,9 +153,21 @@ class BaseTrial:
         self._judge(clause)
 
     def _judge(self, clause: str) -> None:
-        if findings := [*self.findings.values()]:
-            self.properties.append(("findings", [*map(attrs.asdict, findings)]))
-            pytest.fail(failure_text(clause, findings, self._reproduce), pytrace=False)
+        if not self.findings:
+            return
+        clause = self.clause or clause
+        findings = [self._located(one, clause) for one in self.findings.values()]
+        self.properties += [("broken", clause), ("findings", [one.as_json() for one in findings])]
+        text = failure_text(clause, findings, self._reproduce())
+        if self._tests and (long := [one for one in findings if len(one.history) > MOST_LINES]):
+            descriptor, path = tempfile.mkstemp(".txt", "dengine-sm-history-")
+            with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
+                print(*("\n".join(one.history) for one in long), sep="\n\n", file=file)
+            text = text.replace("\nreproduce: ", f"\nthe whole history: {path}\nreproduce: ")
+        pytest.fail(text, pytrace=False)
+
+    def _located(self, finding: Finding, clause: str) -> Finding:
+        return finding
 
 
 def profile_and_seed(request: pytest.FixtureRequest) -> tuple[str, int | str]:

@@ -13,13 +13,22 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
+from dengine_sm.conformance._harness.calls import ChunkCall, spelled_out
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.effect_log import EffectLog
-from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown
+from dengine_sm.conformance._harness.findings import (
+    Finding,
+    describe_error,
+    differ,
+    shown_apart,
+)
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.conformance.workload import Model
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import QueryError
 from dengine_sm.storage._model import MismatchError, ModelledEngine
 
 if TYPE_CHECKING:
@@ -28,11 +37,9 @@ if TYPE_CHECKING:
 Chunks = Sequence[Sequence[tuple[bytes, int]]]
 """Commands in chunks, each with the milliseconds that pass before it."""
 
-_MOST_CALLS = 30
-"""A finding shows at most this many lines of its history."""
 _GET = re.compile(r"\w+\.get\(")
+_MOST_FINDINGS = 10
 _LONG_GAP = 400
-FIRST_TIME_MS = 1_700_000_000_000
 _YEAR_MS = 365 * 24 * 3600 * 1000
 
 
@@ -53,6 +60,7 @@ class Case:
         self.answers: list[tuple[Entry, ApplyResult | None]] = []
         """If the machine logs effects: each command, and its result unless it was refused."""
         self.chunks: list[EntryBlock] = []
+        self.log: list[Entry] = []
         self._commands: dict[bytes, bytes | None] = {}
         """Maps each effect to the command that caused it."""
         self._drivers: list[Driver] = []
@@ -64,7 +72,7 @@ class Case:
                 self._evaluate(_blocks(chunks))
         else:
             self.chunks += _blocks(chunks)
-        self.log: list[Entry] = list(itertools.chain.from_iterable(self.chunks))
+        self.log += itertools.chain.from_iterable(self.chunks)
         self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
         """The index after each chunk, and 0."""
         self.end_ids = {LogId.ZERO, *(chunk.last_id for chunk in self.chunks)}
@@ -127,17 +135,24 @@ class Case:
             self._engines.pop().abandon()
         return isinstance(error, Exception)
 
-    def open(self, directory: Path | None = None, *, start: bool = True, name: str = "") -> Driver:
+    def open(
+        self,
+        directory: Path | None = None,
+        *,
+        start: bool = True,
+        name: str = "",
+        is_noted: bool = True,
+    ) -> Driver:
         """Construct a machine, and start it.
 
         Args:
             directory: a new one, unless given.
             start: whether to start it.
             name: tells it from others in the history.
+            is_noted: whether the history shows its calls, besides a read that fails.
         """
         driver = self._construct(directory)
-        driver.describe = self.describe
-        driver.note = partial(self._note, name)
+        driver.note = partial(self._note, name) if is_noted else self._note_read
         if start:
             driver.start()
         return driver
@@ -152,7 +167,20 @@ class Case:
         """Add a call to the history; of a run of `get` calls, only the last one stays."""
         if self.history and _GET.match(line) and _GET.match(self.history[-1]):
             self.history.pop()
-        self.history.append(f"{name}: {line}" if name and line[0] != " " else line)
+        if name and isinstance(line, ChunkCall):
+            line = ChunkCall.of(line.entries, line.has_four_methods, f"{name}: ")
+        elif name and line[0] != " ":
+            line = f"{name}: {line}"
+        self.history.append(line)
+
+    def _note_read(self, line: str) -> None:
+        if line.startswith("the read"):
+            self.history.append(line)
+
+    def note_log(self, chunks: Iterable[Sequence[Entry]]) -> None:
+        """Add chunks to the history that a machine outside this case has applied."""
+        has_four_methods = isinstance(self.trial.unstarted, Adapter)
+        self.history += [ChunkCall.of(chunk, has_four_methods) for chunk in chunks]
 
     def snapshot(self, driver: Driver) -> tuple[SnapshotMetadata, Path]:
         """Write a snapshot into a new directory; return the arguments for `Driver.install`."""
@@ -189,27 +217,50 @@ class Case:
 
     def add(self, what: str, expected: str, observed: str, *, has_reference: bool = True) -> None:
         """Note a finding, with the calls that led to it."""
-        history = self.history[-_MOST_CALLS:]
-        if len(history) < len(self.history):
-            history.insert(0, f"({len(self.history) - _MOST_CALLS} earlier lines)")
-        self.findings.append(Finding(what, expected, observed, tuple(history), has_reference))
+        if len(self.findings) < _MOST_FINDINGS and all(one.what != what for one in self.findings):
+            calls = [line for line in self.history if isinstance(line, ChunkCall)]
+            entries = {entry.index: entry for call in calls for entry in call.entries}
+            lines = self.history
+            if lines and 1 not in entries:  # the check has only summarized its log
+                lines = [ChunkCall.of(chunk, False, "the log: ") for chunk in self.chunks] + lines
+            steps = [entries[index] for index in sorted(entries)] if 1 in entries else self.log
+            history = tuple(spelled_out(lines, self.describe))
+            self.findings.append(
+                Finding(what, expected, observed, history, has_reference, steps=steps)
+            )
 
     def expect(self, what: str, expected: Any, observed: Any) -> None:
         """Note a finding if two values differ; the check goes on."""
         if expected != observed:
-            self.add(what, shown(expected), shown(observed))
+            self.add(what, *shown_apart(expected, observed))
 
     def expect_agreement(self, what: str, one: Any, other: Any) -> None:
         """Note a finding if two answers of the plugin differ; either may be the wrong one."""
         if one != other:
-            self.add(what, shown(one), shown(other), has_reference=False)
+            self.add(what, *shown_apart(one, other), has_reference=False)
 
-    def expect_same(self, what: str, due: Mapping[str, Any], state: Mapping[str, Any]) -> None:
+    def expect_same(
+        self,
+        what: str,
+        due: Mapping[str, Any],
+        state: Mapping[str, Any],
+        *,
+        has_reference: bool = False,
+    ) -> None:
         """Note the first read that differs between two states."""
         for name in due:
             if differ(due[name], state[name]):
-                self.expect_agreement(what, {name: due[name]}, {name: state[name]})
+                self.add(what, *self._shown_read(name, due, state), has_reference=has_reference)
                 return
+
+    def _shown_read(self, name: str, *states: Mapping[str, Any]) -> tuple[str, str]:
+        values = (state.get(name) for state in states)
+        one, other = shown_apart(
+            *("QueryError" if one is QueryError else repr(one) for one in values)
+        )
+        if isinstance(self.trial.unstarted, Adapter):
+            name = name.removeprefix("handle_")
+        return f"{name} = {one}", f"{name} = {other}"
 
     def expect_same_results(
         self,
@@ -222,7 +273,8 @@ class Case:
         for at, pair in enumerate(zip(one, other, strict=True)):
             if pair[0] != pair[1]:
                 command = self.describe(entries[at].data)
-                self.expect_agreement(what, *(f"{command}: {result}" for result in pair))
+                first, second = (f"{command}: {text}" for text in shown_apart(*map(_words, pair)))
+                self.add(what, first, second, has_reference=False)
                 return
 
     def apply(self, driver: Driver, *chunks: Sequence[Entry]) -> None:
@@ -261,10 +313,7 @@ class Case:
         due = self.due.state(last.index)
         wrong = [name for name in state if name not in due or due[name] != state[name]]
         if wrong:
-            expected, observed = (
-                "\n".join(f"{name} = {shown(of.get(name))}" for name in wrong)
-                for of in (due, state)
-            )
+            expected, observed = self._shown_read(wrong[0], due, state)
             is_modelled = bool(self._reference) and not wrong[0].startswith("handle_query(")
             what = f"{what}, compared at its last_applied()"
             self.add(what, expected, observed, has_reference=is_modelled)
@@ -327,6 +376,12 @@ class _OneByOne:
 
     def state(self) -> Mapping[str, Any]:
         return {**self.driver.state(), **(self.model.state() if self.model else {})}
+
+
+def _words(result: ApplyResult) -> str:
+    return (
+        f"entry {result.index} is {'applied' if result.succeeded else 'rejected'}, {result.value!r}"
+    )
 
 
 def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:

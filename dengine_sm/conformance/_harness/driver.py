@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import awaited
 from dengine_sm._loader.source import install_into
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._harness.calls import ChunkCall
 from dengine_sm.contract import (
     ApplyResult,
     BaseStateMachine,
@@ -27,9 +29,6 @@ from dengine_sm.kv import Range
 Result = TypeVar("Result")
 Reads = Mapping[str, Callable[[Any], Any]]
 """Functions that read from a machine, by the name under which a finding shows them."""
-
-_MOST_NOTED = 10
-"""The history lists the commands of a chunk only if it has fewer than this."""
 
 
 class Driver:
@@ -62,8 +61,7 @@ class Driver:
             self.reads["events()"] = lambda machine: machine.events(0)
         self.note: Callable[[str], None] = lambda line: None
         """Called with a line for each call, before it is made."""
-        self.describe: Callable[[bytes], str] = repr
-        """Returns a command in readable words."""
+        self.has_four_methods = isinstance(machine, Adapter)
         self._runner = asyncio.Runner()
 
     def run(self, call: Coroutine[Any, Any, Result]) -> Result:
@@ -77,7 +75,7 @@ class Driver:
 
     def start(self) -> None:
         """Start the machine."""
-        self.note("start()")
+        self.note("__init__()" if self.has_four_methods else "start()")
         self.finish(self.machine.start())
 
     def stop(self) -> None:
@@ -91,10 +89,8 @@ class Driver:
         self.start()
 
     def note_chunk(self, entries: Sequence[Entry]) -> None:
-        """Note that a chunk is applied; a short one with its commands."""
-        self.note(f"apply_chunk(entries {entries[0].index} to {entries[-1].index})")
-        for entry in entries if len(entries) < _MOST_NOTED else ():
-            self.note(f"  {entry.index} at {entry.elapsed_ms} ms: {self.describe(entry.data)}")
+        """Note that a chunk is applied."""
+        self.note(ChunkCall.of(entries, self.has_four_methods))
 
     def apply(self, entries: Sequence[Entry]) -> list[ApplyResult]:
         """Apply a chunk."""
@@ -170,7 +166,8 @@ class Driver:
         self, directory: Path, meanwhile: Sequence[Sequence[Entry]]
     ) -> SnapshotMetadata:
         last = self.last_applied()
-        self.note(f"generate_snapshot_data(at {last}){' begins' if meanwhile else ''}")
+        call = "save(path)" if self.has_four_methods else f"generate_snapshot_data(at {last})"
+        self.note(call + " begins" * bool(meanwhile))
         writing = asyncio.ensure_future(self.machine.generate_snapshot_data(directory, last))
         await asyncio.sleep(0)  # as a node does: the state is pinned now
         for chunk in meanwhile:
@@ -181,7 +178,8 @@ class Driver:
 
     def install(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Fill the empty machine from a snapshot."""
-        self.note(f"apply_snapshot_from_file(at {metadata.last_included})")
+        call = f"apply_snapshot_from_file(at {metadata.last_included})"
+        self.note("load(path)" if self.has_four_methods else call)
         self.run(install_into(self.machine, metadata, directory))
 
     def close(self) -> None:

@@ -10,7 +10,7 @@ from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.contract import ApplyResult, Entry, LogId
 from dengine_sm.entries import EntryBlock
 
-_RESTARTED = "a replica that restarted"
+RESTARTED = "a replica that restarted"
 _INSTALLED = "a replica that installed a snapshot"
 
 
@@ -34,7 +34,7 @@ class Replicas:
         """The replicas that have lost their memory, by their names in findings."""
         self._directory = case.trial.directory()
         if case.trial.subject.is_durable:
-            self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+            self.others[RESTARTED] = case.open(self._directory, name=RESTARTED)
 
     def apply(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Apply a chunk everywhere, and compare the results."""
@@ -85,13 +85,24 @@ class Replicas:
         """Restart one replica, replace the other by a snapshot, and compare."""
         case = self._case
         self.steps.append(None)
-        if _RESTARTED in self.others:
-            case.close(self.others[_RESTARTED])
-            self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+        if RESTARTED in self.others:
+            case.close(self.others[RESTARTED])
+            self.others[RESTARTED] = case.open(self._directory, name=RESTARTED)
         if _INSTALLED in self.others:
             case.close(self.others[_INSTALLED])
         snapshot = case.snapshot(self.steady)
         self.others[_INSTALLED] = installed = case.open(name="another machine")
         installed.state()  # a cache of these answers must not outlast the install
         installed.install(*snapshot)
+        if lost := lost_attributes(self.steady, installed):
+            case.history.append(f"  {lost}")
         self.compare()
+
+
+def lost_attributes(saved: Driver, loaded: Driver) -> str:
+    """Name the attributes that a node would warn of after `save` and `load`; empty for none."""
+    if not saved.has_four_methods:
+        return ""
+    runner = loaded.machine.runner
+    names = runner.thread.call(lambda: runner.differences_from(saved.machine.runner))
+    return ", ".join(f"self.{name} differs after save and load" for name in names[:3])

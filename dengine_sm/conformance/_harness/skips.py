@@ -9,6 +9,7 @@ import pytest
 NOT_BOUND = "not bound: "
 NOT_TESTED = "not tested: "
 TO_TEST = "; to test it, "
+IS_BROKEN = " is broken"
 
 
 def not_bound(reason: str) -> NoReturn:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import json
+import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -14,6 +16,7 @@ import attrs
 
 from dengine_sm._base.inputs import import_object
 from dengine_sm._base.signatures import attribute, signature_of
+from dengine_sm._loader.load import declared_survives
 from dengine_sm._simple.boundary import adapted, read_as_author
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._key_value.workload import READS
@@ -28,6 +31,12 @@ Factory = Callable[[Path], StateMachine | PlainStateMachine] | type[PlainStateMa
 EarlierVersion = Factory | Path | str
 EARLIER_VARIABLE = "DENGINE_SM_KIT_EARLIER"
 """Carries the values of `--earlier` to pytest and its workers, one on each line."""
+EXAMPLES_VARIABLE = "DENGINE_SM_KIT_EXAMPLES"
+"""Carries the values of `--command` and of `--query` in the same way, as two lists in JSON."""
+HOW_TO_GIVE_EXAMPLES = (
+    "give examples of its own commands and queries, as in --command 'add 5' --query total, or in "
+    "Python as Workload('name', [b'add 5'], queries=[b'total'])"
+)
 
 
 @attrs.frozen(eq=False)
@@ -108,9 +117,27 @@ def installed_subject(name: str, options: Mapping[str, Any]) -> Subject:
     return Subject(
         lambda directory: backend.create(directory, structured),
         backend.survives,
-        workload() if callable(workload) else workload,
+        with_given_examples(name, workload() if callable(workload) else workload),
         partial(installed_subject, name, options),
     )
+
+
+def given_examples() -> list[list[bytes]]:
+    """Return the values of `--command`, and those of `--query`."""
+    both = json.loads(os.environ.get(EXAMPLES_VARIABLE, "[[], []]"))
+    return [[*map(os.fsencode, texts)] for texts in both]
+
+
+def with_given_examples(name: str, workload: Workload | None) -> Workload | None:
+    """Return a workload with the command line's examples in place of its own."""
+    commands, queries = given_examples()
+    if isinstance(workload, Workload) and (commands or queries):
+        return attrs.evolve(
+            workload, commands=commands or workload.commands, queries=queries or workload.queries
+        )
+    if queries and not commands:
+        raise ConfigError(f"{name} has no commands to test: {HOW_TO_GIVE_EXAMPLES}")
+    return Workload(name, commands, {}, queries=queries) if commands else workload
 
 
 def earlier_version(place: str) -> EarlierVersion:
@@ -134,7 +161,10 @@ def subject_of_class(cls: Any, create: Factory) -> Subject:
     if list(signature_of(fixture).parameters) == ["self"] and "<" not in cls.__qualname__:
         file = inspect.getfile(cls)
         load = partial(_subject_of_class_named, cls.__module__, file, cls.__qualname__)
-    return Subject(create, Survives(cls.survives), cls.workload, load)
+    owner = next(base for base in cls.__mro__ if "survives" in vars(base))
+    is_default = owner.__module__.startswith("dengine_sm.conformance.")
+    survives = declared_survives(create) if is_default else Survives(cls.survives)
+    return Subject(create, survives, cls.workload, load)
 
 
 def _subject_of_class_named(module: str, file: str, name: str) -> Subject:

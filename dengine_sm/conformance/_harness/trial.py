@@ -8,7 +8,7 @@ import math
 import shutil
 import time
 import timeit
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -22,11 +22,13 @@ from hypothesis.strategies import SearchStrategy
 
 from dengine_sm._base.signatures import offered
 from dengine_sm.conformance._fuzz.example_commands import Example, at_once, by_kind, find_examples
+from dengine_sm.conformance._fuzz.variations import varied
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.case import Case, Chunks
-from dengine_sm.conformance._harness.findings import Finding, shown
+from dengine_sm.conformance._harness.findings import Finding, shown, shown_command
 from dengine_sm.conformance._harness.fork_server import ForkServer, Process
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
+from dengine_sm.conformance._harness.source import source_of
 from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._key_value.workload import key_value_workload
 from dengine_sm.conformance._scale.large_states import Growth, find_growth
@@ -62,6 +64,10 @@ class Trial(BaseTrial):
         self.subject = subject
         self.workload = subject.workload or key_value_workload()
         self.is_key_value = subject.workload is None
+        commands = self.workload.commands
+        self.given_examples = [*commands] if isinstance(commands, Sequence) else []
+        self.run_check: Callable[[Trial, str, Callable[[], None]], None] = lambda _, __, run: run()
+        """Runs the check of a clause; the checks of a test class share their `Causes` here."""
         self.shrinking_s = 2.0
         """The time to look for a shorter history, for each finding."""
         self._numbers = itertools.count(1)
@@ -110,8 +116,13 @@ class Trial(BaseTrial):
     def describe(self, command: bytes) -> str:
         """Return a command in readable words."""
         with suppress(Exception):  # the workload need not know hostile commands
-            return shown(self.workload.describe(command))
-        return shown(command)
+            if self.workload.describe is not repr:
+                return shown(self.workload.describe(command))
+        return shown_command(command)
+
+    def _located(self, finding: Finding, clause: str) -> Finding:
+        machine = vars(self).get("unstarted")  # its constructor may be the call that hangs
+        return attrs.evolve(finding, source=source_of(finding, clause, machine))
 
     def directory(self) -> Path:
         """Return a new, empty directory."""
@@ -204,7 +215,19 @@ class Trial(BaseTrial):
         if self.is_key_value or self.logs_effects:
             return drawn
         # Within one history, hypothesis repeats a few kinds of command, so add single ones.
-        return drawn + _drawn(self.workload.commands, 200, self.seed)
+        return drawn + self.single_commands
+
+    @functools.cached_property
+    def single_commands(self) -> list[bytes]:
+        """The examples with their variants, or commands that were drawn one by one."""
+        if self.given_examples:
+            return varied(self.given_examples)
+        return self.commands if self.is_key_value else _drawn(self.strategy, 200, self.seed)
+
+    @property
+    def strategy(self) -> SearchStrategy[bytes]:
+        """The workload's commands."""
+        return _strategy(self.workload)
 
     @functools.cached_property
     def kinds(self) -> list[list[bytes]]:
@@ -236,9 +259,10 @@ class Trial(BaseTrial):
     def explore(
         self, run: Callable[[Case], None], commands: SearchStrategy[bytes] | None = None
     ) -> None:
-        """Run a function over random histories; keep the shortest for each kind of finding."""
-        commands = self.workload.commands if commands is None else commands
-        while len(self.findings) < MOST_FINDINGS and (finding := self._search(run, commands)):
+        """Run a function over random histories; keep the shortest that shows a finding."""
+        commands = self.strategy if commands is None else commands
+        most = MOST_FINDINGS if self.logs_effects else 1  # a `Machine` has one for each converter
+        while len(self.findings) < most and (finding := self._search(run, commands)):
             self.findings[finding.what] = finding
 
     def _search(
@@ -297,6 +321,12 @@ class Trial(BaseTrial):
 
 
 @functools.lru_cache(maxsize=16)
+def _strategy(workload: Workload) -> SearchStrategy[bytes]:
+    commands = workload.commands
+    return st.sampled_from(varied(commands)) if isinstance(commands, Sequence) else commands
+
+
+@functools.lru_cache(maxsize=16)
 def _histories(commands: SearchStrategy[bytes]) -> SearchStrategy[Chunks]:
     entries = st.tuples(commands, st.sampled_from(_WAITS_MS))
     return st.lists(st.lists(entries, min_size=1, max_size=12), min_size=1, max_size=12)
@@ -335,7 +365,7 @@ _drawn = functools.lru_cache(maxsize=24)(draw)
 
 
 def _sample(workload: Workload, seed: int | str) -> Chunks:
-    return [*itertools.chain.from_iterable(_drawn(_histories(workload.commands), 20, seed))]
+    return [*itertools.chain.from_iterable(_drawn(_histories(_strategy(workload)), 20, seed))]
 
 
 class _FoundError(Exception):
@@ -361,7 +391,7 @@ def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]
             if order.index(trial.subject.survives) < order.index(needs):
                 not_bound(f"the state is declared to survive {trial.subject.survives.value}")
             with trial.judging(clause), closing(trial):
-                function(self, trial)
+                trial.run_check(trial, clause, functools.partial(function, self, trial))
 
         test.clause = clause  # type: ignore[attr-defined]  # read by the fixture `trial`
         return test

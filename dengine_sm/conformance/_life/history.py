@@ -8,11 +8,9 @@ from random import Random
 
 import attrs
 
-from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._harness.findings import Finding, describe_error, shown, shown_apart
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.storage._model import MismatchError
-
-_MOST_LINES = 40
 
 
 @attrs.frozen
@@ -70,12 +68,10 @@ def _attempt(live: Live, history: Sequence[Step]) -> Finding | None:
     try:
         live(history, lines.append)
     except MismatchError as error:
-        what, expected, observed = map(shown, error.args)
+        what, expected, observed = shown(error.args[0]), *shown_apart(*error.args[1:])
     except Exception as error:
         what, expected = "the last step of the history fails", "no exception"
         observed = str(error) if isinstance(error, ProcessFailedError) else describe_error(error)
     else:
         return None
-    if len(lines) > _MOST_LINES:
-        lines[:-_MOST_LINES] = [f"({len(lines) - _MOST_LINES} earlier lines)"]
     return Finding(what, expected, observed, tuple(lines))

@@ -11,9 +11,9 @@ import attrs
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.capabilities import is_reproducible
-from dengine_sm.conformance._harness.case import FIRST_TIME_MS
+from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
 from dengine_sm.conformance._harness.driver import Driver, Reads
-from dengine_sm.conformance._harness.findings import differ, expect, require, shown
+from dengine_sm.conformance._harness.findings import differ, expect, require, shown_apart
 from dengine_sm.conformance._harness.fork_server import ProcessDiedError
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._life.history import Note, Step, shortest_failure
@@ -119,5 +119,5 @@ def _expect_same(what: str, due: Mapping[str, object], state: Mapping[str, objec
 
 
 def _fail(what: str, name: str, due: object, observed: object) -> None:
-    expected, found = (f"{name[:100]}: {shown(repr(one))}" for one in (due, observed))
+    expected, found = (f"{name[:100]}: {one}" for one in shown_apart(repr(due), repr(observed)))
     require(f"{what}, compared with an undisturbed twin", False, expected, found)

@@ -18,7 +18,7 @@ from dengine_sm.kv import Put, encode_command
 if TYPE_CHECKING:
     from dengine_sm.conformance._harness.trial import Trial
 
-REMEDY = "give Workload.grow, or Workload.is_bounded if the state cannot grow"
+REMEDY = "give Workload.grow or an example that adds an item; declare a fixed size as is_bounded"
 
 PROBES = 12
 _MOST_FIELDS = 150

@@ -25,7 +25,6 @@ def import_class(place: str) -> type:
     if not isinstance(found, type) or not issubclass(found, bases) or found in bases:
         raise ConfigError(
             f"--machine {place}: expected a subclass of Machine or MachineTests, "
-            f"observed {found!r:.80}. Test a custom state machine with a StateMachineTests class, "
-            "or by the name of a Backend that has a workload"
+            f"observed {found!r:.80}"
         )
     return found

@@ -11,7 +11,7 @@ import logging
 import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any, TypeAlias
 from uuid import UUID
 
@@ -29,9 +29,11 @@ from dengine_sm.application._hosted.conformance.arguments import (
 from dengine_sm.application._runtime.state_machine import logger
 from dengine_sm.application._types.pydantic_support import is_model
 from dengine_sm.application._types.records import compared, has_fields, is_record, values_of
-from dengine_sm.conformance._harness.case import FIRST_TIME_MS, Case
+from dengine_sm.conformance._harness.calendar import AWKWARD_TIMES_MS, FIRST_TIME_MS, shown_time
+from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.effect_log import EffectLog
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._harness.tally import Tally
 from dengine_sm.conformance._harness.trial import MOST_FINDINGS, Trial, draw
 from dengine_sm.contract import Entry
 
@@ -90,15 +92,23 @@ class Search:
         """Counts how often each method raised each error; the empty text counts successes."""
         self._accepted: dict[str, list[Arguments]] = defaultdict(list)
         """Drawn arguments that have succeeded: they build the state that other calls need."""
+        self._time_ms = FIRST_TIME_MS
+        """When the present sequence begins."""
+        self.tally = Tally()
 
     def run(self) -> None:
         """Search, and shrink each new finding."""
         findings = self._trial.findings
+        times_ms = itertools.cycle([FIRST_TIME_MS] * 6 + AWKWARD_TIMES_MS * 3)
         for _ in range(self._trial.effort(30, 200, 3000)):
+            self._time_ms = next(times_ms)
             run = self._run(self._random_steps)
+            self.tally.states |= run.states
             calls = (step for step in run.steps if step.name)
             for step, error in zip(calls, run.errors, strict=False):
                 self._outcomes[step.name][error] += 1
+                if not self._calls[step.name].is_read_only:
+                    self.tally.count(step.name.encode(), error or None)
                 if not error and not step.origins:
                     self._accepted[step.name].append(step.arguments)
             for what, (finding, length) in run.findings.items():
@@ -118,7 +128,7 @@ class Search:
     def _run(self, steps: Callable[[Values], Iterable[Step]]) -> CallSequence:
         state_dir, node_dir = self._trial.directory(), self._trial.directory()
         with _timer_failures() as failures, Case(self._trial) as case:
-            run = CallSequence(self._invariants, failures)
+            run = CallSequence(self._invariants, failures, self._time_ms)
             with closing(EffectLog(case.open(state_dir), node_dir)) as reference:
                 run.perform(reference, steps(run.values))
         for finding in case.findings:  # the machine itself has raised
@@ -159,6 +169,9 @@ class Search:
                 finding, steps = found[0], run.steps[: found[1]]
             return found is not None
 
+        awkward_ms, self._time_ms = self._time_ms, FIRST_TIME_MS
+        if not keep_if_it_fails(steps):
+            self._time_ms = awkward_ms
         for _ in range(3):  # simpler arguments may make more steps needless
             for size in (16, 8, 4, 3, 2, 1):
                 for at in range(len(steps) - size, -1, -max(1, size // 2)):
@@ -167,6 +180,7 @@ class Search:
             for at in range(len(steps)):
                 if at < len(steps):
                     self._simplify(steps, at, keep_if_it_fails)
+        self._time_ms = awkward_ms
         return finding
 
     def _simplify(self, steps: list[Step], at: int, fails: Callable[[list[Step]], bool]) -> None:
@@ -194,7 +208,10 @@ def _with_simpler(step: Step, samples: Sequence[Arguments]) -> Iterator[Step]:
 class CallSequence:
     """One sequence on a new machine."""
 
-    def __init__(self, invariants: Invariants, timer_failures: list[tuple[str, str]]) -> None:
+    def __init__(
+        self, invariants: Invariants, timer_failures: list[tuple[str, str]], time_ms: int
+    ) -> None:
+        self.states: set[int] = set()
         self.values = Values()
         self.steps: list[Step] = []
         self.errors: list[str] = []
@@ -202,8 +219,8 @@ class CallSequence:
         self.findings: dict[str, tuple[Finding, int]] = {}
         """Each finding comes with the number of steps that led to it."""
         self._invariants, self._timer_failures = invariants, timer_failures
-        self._history: list[str] = []
-        self._elapsed_ms = 1
+        self._history = [f"it is {shown_time(time_ms)}"] * (time_ms != FIRST_TIME_MS)
+        self._time_ms, self._elapsed_ms = time_ms, 1
 
     def perform(self, reference: EffectLog, steps: Iterable[Step]) -> None:
         """Run steps, and look at the machine before the first and after each."""
@@ -228,7 +245,7 @@ class CallSequence:
             self.findings[what] = finding, len(self.steps)
 
     def _entry(self, data: bytes) -> Entry:
-        return Entry(0, 1, FIRST_TIME_MS + self._elapsed_ms, self._elapsed_ms, data)
+        return Entry(0, 1, self._time_ms + self._elapsed_ms - 1, self._elapsed_ms, data)
 
     def _call(self, reference: EffectLog, call: Operation[Any, Any, Any], kwargs: Arguments) -> Any:
         words = ", ".join(f"{name}={value!r}" for name, value in kwargs.items())
@@ -289,7 +306,10 @@ class CallSequence:
             else:
                 if holds is not None and not holds:
                     self.note(f"{name}()", "a true value, or None", repr(holds))
-        self.values.add(number, [*_stored_in(application.machine), result])
+        stored = [*_stored_in(application.machine)]
+        with suppress(ValueError):  # an integer may be too long to print
+            self.states.add(hash(repr(stored)))
+        self.values.add(number, [*stored, result])
 
 
 class Values:

@@ -101,6 +101,7 @@ class MachineTests(Fixtures):
         """Make random calls, look for other exceptions, and note what never succeeded."""
         search = Search(trial, self.machine, self.strategies)
         search.run()
+        trial.properties.append(("exercised", search.tally.summary()))
         if never_succeeded := search.never_succeeded():
             trial.properties.append(("never_succeeded", never_succeeded))
 

@@ -1,0 +1,142 @@
+"""Lets one check report a cause, and lists the checks that it would spoil as not tested."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+import pytest
+
+from dengine_sm._base.format_names import MachineKind
+from dengine_sm._loader.traits import traits_of
+from dengine_sm.conformance._first_pass.diagnosis import TESTS, Diagnosis, shortest
+from dengine_sm.conformance._first_pass.histories import History
+from dengine_sm.conformance._first_pass.search import FirstPass
+from dengine_sm.conformance._harness.findings import CLAUSES, Finding
+from dengine_sm.conformance._harness.skips import IS_BROKEN, not_tested
+from dengine_sm.conformance._harness.subject import HOW_TO_GIVE_EXAMPLES
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.storage._scenarios import scenarios
+
+_OF_CLASS = pytest.StashKey[dict[str, "Causes"]]()
+_SPOIL_NOTHING = {"CRASH-3", "SNAP-4", "READ-4", "SHARE-1"}
+"""No other check relies on these clauses."""
+_IN_FIRST_PASS = {*TESTS.values(), "APPLY-1", "APPLY-2", "APPLY-5", "CRASH-2", "SNAP-1", "READ-1"}
+_IN_FIRST_PASS |= {clause for clause, _ in scenarios(True)}
+_NEED_A_STATE = {"SNAP-2", "DET-1", "DET-2"}
+_MOST_STEPS = 3000
+"""A diagnosis reads the state after each entry, so a longer history would take too long."""
+
+
+def causes_for(item: Any) -> Causes:
+    """Return what the checks of one test class share, for each variant of its fixtures."""
+    by_variant = item.parent.stash.setdefault(_OF_CLASS, {})
+    if (variant := _variant(item)) not in by_variant:
+        by_variant[variant] = Causes(item)
+    causes: Causes = by_variant[variant]
+    return causes
+
+
+def _variant(item: pytest.Item) -> str:
+    return item.name.partition("[")[2]
+
+
+def _must_pass(item: Any) -> bool:
+    is_marked = any(map(item.get_closest_marker, ("xfail", "skip")))
+    return not is_marked and item.originalname not in getattr(item.cls, "known_failures", ())
+
+
+class Causes:
+    """The first mistake of a plugin, among the clauses that the run expects it to keep."""
+
+    def __init__(self, item: Any) -> None:
+        self._tests: dict[str, pytest.Item] = {
+            clause: one
+            for one in item.session.items
+            if one.parent is item.parent and _variant(one) == _variant(item)
+            if (clause := getattr(getattr(one, "function", None), "clause", "")) in CLAUSES
+        }
+        # Another worker of pytest-xdist has another hash seed, and may not find the same.
+        self._may_hand_over = not hasattr(item.config, "workerinput")
+        self._first_pass: FirstPass | None = None
+        self._found: Finding | None = None
+        self._reporter = ""
+        """The clause whose test reports that finding."""
+        self._is_counted = False
+
+    def _is_expected(self, clause: str) -> bool:
+        return clause in self._tests and _must_pass(self._tests[clause])
+
+    def run(self, trial: Trial, clause: str, check: Callable[[], None]) -> None:
+        """Run a check unless a cause is known, and reduce its findings to their cause."""
+        if not self._is_expected(clause):
+            check()
+            return
+        if self._first_pass is None:
+            self._begin(trial, clause)
+        if self._found is not None:
+            if clause != self._reporter:
+                not_tested(self._found.clause + IS_BROKEN, "fix that first")
+            self._report(trial, self._found)
+            return
+        try:
+            check()
+        except pytest.skip.Exception:
+            if not trial.findings:
+                raise
+        if trial.findings:
+            self._report(trial, cause := self._cause(trial, clause))
+            if cause.clause not in _SPOIL_NOTHING:
+                self._found, self._reporter = cause, clause
+        else:
+            self._qualify_pass(trial, clause)
+
+    def _begin(self, trial: Trial, clause: str) -> None:
+        self._first_pass = FirstPass(trial)
+        # The library applies and saves for a `Machine`, whose own code `MachineTests` calls.
+        if trial.logs_effects or self._tests.keys().isdisjoint(_IN_FIRST_PASS):
+            return
+        found = self._first_pass.run()
+        trial.clause = clause
+        if found is None:
+            self._is_counted = True
+            trial.properties.append(("exercised", self._first_pass.summary()))
+        elif self._is_expected(found.clause):
+            self._found, self._reporter = found, found.clause if self._may_hand_over else clause
+
+    def _cause(self, trial: Trial, clause: str) -> Finding:
+        """Return what the cheap tests find in the history of a check's finding, or else that."""
+        finding = next(iter(trial.findings.values()))
+        if 0 < len(finding.steps) <= _MOST_STEPS and not (trial.logs_effects or trial.is_key_value):
+            history = History([*finding.steps, None])
+            if failed := Diagnosis(trial, history).run([*TESTS]):
+                cause = shortest(trial, history, *failed)
+                finding = cause if self._is_expected(cause.clause) else finding
+        return (
+            finding if self._is_expected(finding.clause) else attrs.evolve(finding, clause=clause)
+        )
+
+    def _report(self, trial: Trial, finding: Finding) -> None:
+        machine = trial.unstarted  # also for the finding's source
+        if (
+            machine is not None
+            and trial.is_key_value
+            and traits_of(machine).kind is MachineKind.CUSTOM
+        ):
+            what = f"{finding.what}, with the commands of dengine_sm.kv; {HOW_TO_GIVE_EXAMPLES}"
+            finding = attrs.evolve(finding, what=what)
+        trial.findings.clear()
+        trial.keep([finding])
+        trial.blame(finding.clause, self._tests[finding.clause])
+
+    def _qualify_pass(self, trial: Trial, clause: str) -> None:
+        """Give a check the warnings of the first pass; it has no verdict on an empty state."""
+        assert self._first_pass is not None
+        if warning := self._first_pass.warnings.get(clause):
+            trial.warn(*warning)
+        tally = self._first_pass.tally
+        if clause in _NEED_A_STATE and self._is_counted and not tally.accepted:
+            not_tested("no command was accepted", "give commands that the machine accepts")
+        if clause == "READ-5" and tally.queries and all(tally.queries.values()):
+            not_tested("no query was answered", "give queries that show the state")

@@ -1,0 +1,226 @@
+"""Tests one history against the clauses, each before those that depend on it.
+
+Each test changes one circumstance of a plain run. So the first difference names its cause: a
+clock makes every later comparison fail, and a query that changes the state spoils a snapshot.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from itertools import groupby, takewhile
+from typing import Any
+
+import attrs
+
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._checks.determinism import expect_log_alone
+from dengine_sm.conformance._checks.snapshot import has_its_checksum
+from dengine_sm.conformance._first_pass.histories import History
+from dengine_sm.conformance._fuzz import divergence, hash_seeds
+from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.findings import Finding, Steps, differ, shown
+from dengine_sm.conformance._harness.subject import query_reads
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.contract import ApplyResult, Entry
+from dengine_sm.entries import EntryBlock
+
+_PLAIN_TIME = Entry(0, 1, FIRST_TIME_MS, 1, b"")
+_READ_AGAIN = "an answer changes when all reads are made a second time"
+
+
+class Diagnosis:
+    """The tests of one history."""
+
+    def __init__(self, trial: Trial, history: History) -> None:
+        self._trial, self._history = trial, history
+        self._reads = query_reads(history.queries)
+        self.log: list[Entry] = []
+        self._chunks: list[EntryBlock] = []
+        for term, steps in groupby(history.steps, lambda step: step and step.term):
+            if term:
+                numbered = enumerate(filter(None, steps), len(self.log) + 1)
+                self._chunks.append(
+                    EntryBlock.of([attrs.evolve(one, index=at) for at, one in numbered])
+                )
+                self.log += self._chunks[-1]
+        self.results: list[ApplyResult] = []
+        """Of the plain run: single entries, and no other call."""
+        self._state: dict[str, Any] = {}
+        self.states: list[dict[str, Any]] = []
+        """Before the first entry, and after each."""
+
+    def run(self, tests: Sequence[_Test]) -> tuple[_Test, Finding] | None:
+        """Return the first test that fails, and its finding."""
+        try:
+            for test in tests:
+                with Case(self._trial) as case:
+                    self._trial.clause = TESTS[test]  # a test may change it as it goes
+                    test(self, case)
+                for finding in case.findings:
+                    return test, attrs.evolve(finding, clause=finding.clause or self._trial.clause)
+            return None
+        finally:
+            self._trial.discard()
+
+    def plain_run(self, case: Case) -> None:
+        """No command or read raises, each entry has its result, and other machines stay empty."""
+        trial = self._trial
+        bystander, driver = case.open(is_noted=False), case.open()
+        trial.clause = self._clause_of_reads
+        empty = bystander.state(self._reads)
+        case.expect_same(_READ_AGAIN, empty, bystander.state(self._reads))
+        if case.findings:
+            return
+        for entry in self.log:
+            trial.clause = "APPLY-5"
+            results = driver.apply(EntryBlock.of([entry]))
+            trial.clause = "APPLY-1"
+            case.expect("indices of the results", [entry.index], [one.index for one in results])
+            if not case.findings:
+                trial.clause = "APPLY-2" if entry.data and results[0].succeeded else "APPLY-5"
+                case.expect("last_applied()", entry.log_id, driver.last_applied())
+            if case.findings:
+                return
+            self.results += results
+        trial.clause = "READ-5" if trial.workload.queries else "APPLY-5"
+        self._state = driver.state(self._reads)
+        if not differ(now := bystander.state(self._reads), self._state):
+            trial.clause = "START-2"
+            case.expect_same("another instance gets no command, but shares the state", empty, now)
+
+    @property
+    def _clause_of_reads(self) -> str:
+        return "READ-5" if self._trial.workload.queries else "READ-1"
+
+    def watched(self, case: Case) -> None:
+        """Applying looks at no clock, randomness, environment, file or network."""
+        if self.log and self._trial.subject.load:
+            expect_log_alone(case, self._chunks)
+
+    def repeated(self, case: Case) -> None:
+        """A second instance gives the same answers."""
+        driver = case.open()
+        results = driver.apply_all(EntryBlock.of([entry]) for entry in self.log)
+        where = "in a second instance"
+        case.expect_same_results(f"result of an entry {where}", self.log, self.results, results)
+        state = driver.state(self._reads)
+        if not case.findings:
+            self._trial.clause = self._clause_of_reads
+            case.expect_same(_READ_AGAIN, state, driver.state(self._reads))
+        if not case.findings:
+            self._trial.clause = "DET-1"
+            case.expect_same(f"the state {where}", self._state, state)
+
+    def with_reads(self, case: Case) -> None:
+        """Reads between the entries change nothing, and neither does a rejected command."""
+        self._trial.clause, driver = self._clause_of_reads, case.open()
+        case.history.append("another run also makes all reads before each entry")
+        self.states, results = [driver.state()], []
+        for entry in self.log:
+            results += driver.apply(EntryBlock.of([entry]))
+            self.states.append(driver.state())
+        what = "an earlier read changes"
+        case.expect_same_results(f"{what} the result of an entry", self.log, self.results, results)
+        case.expect_same(f"{what} a later answer", self._state, driver.state(self._reads))
+        for at in () if case.findings or driver.has_deadlines else self.still_rejections():
+            if differ(*self.states[at : at + 2]):
+                self._trial.clause, case.history = "APPLY-5", []
+                case.note_log([self.log[: at + 1]])
+                case.history.append(f"  which is rejected: {reason_of(results[at])}")
+                what = "a rejected command changes the state"
+                case.expect_same(what, *self.states[at : at + 2], has_reference=True)
+                return
+
+    def still_rejections(self) -> list[int]:
+        """Return the places of the rejected commands that cannot have noticed a later time."""
+        places, has_begun = [], False
+        for at, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
+            if (entry.time_ms, entry.elapsed_ms) != (self.log[0].time_ms, self.log[0].elapsed_ms):
+                break
+            places += [at] * (has_begun and not result.succeeded)
+            has_begun |= result.succeeded and bool(entry.data)
+        return places
+
+    def in_chunks(self, case: Case) -> None:
+        """Longer chunks give the same results and state, and a snapshot has its checksum."""
+        if isinstance(self._trial.unstarted, Adapter):  # it gets single commands in any case
+            return
+        driver = case.open()
+        results = driver.apply_all(self._chunks)
+        if (indices := [one.index for one in results]) != (due := [one.index for one in self.log]):
+            self._trial.clause = "APPLY-1"
+            case.expect("indices of the results", due, indices)
+            return
+        where = "as single entries and in chunks"
+        case.expect_same_results(f"result of an entry, {where}", self.log, self.results, results)
+        case.expect_same(f"the state, {where}", self._state, driver.state(self._reads))
+        if self.log and not case.findings:
+            self._trial.clause = "APPLY-2"
+            case.expect("last_applied()", self.log[-1].log_id, driver.last_applied())
+        if self.log and not case.findings:
+            self._trial.clause = "SNAP-1"
+            has_its_checksum(case, *case.snapshot(driver))
+
+    def elsewhere(self, case: Case) -> None:
+        """A process with another hash seed and time zone gives the same answers."""
+        if self._trial.subject.load:
+            hash_seeds.expect_same_elsewhere(case, self._chunks)
+
+    def with_reloads(self, case: Case) -> None:
+        """A replica that restarts or installs a snapshot gives the same answers."""
+        case.findings += filter(
+            None, [divergence.replay(self._trial, self._history.steps, self._reads)[0]]
+        )
+
+
+_Test = Callable[[Diagnosis, Case], None]
+TESTS: dict[_Test, str] = {
+    Diagnosis.plain_run: "START-2",
+    Diagnosis.watched: "DET-2",
+    Diagnosis.repeated: "DET-1",
+    Diagnosis.with_reads: "READ-5",
+    Diagnosis.in_chunks: "APPLY-4",
+    Diagnosis.elsewhere: "DET-1",
+    Diagnosis.with_reloads: "SNAP-2",
+}
+"""The tests in their order, each with the clause that it begins with."""
+IN_PROCESSES = Diagnosis.watched, Diagnosis.elsewhere
+_NEED_PLAIN_RUN = Diagnosis.repeated, Diagnosis.with_reads, Diagnosis.in_chunks
+
+
+def reason_of(result: ApplyResult) -> str:
+    """Return why a command was rejected, as one line."""
+    return shown(repr(result.value.decode(errors="replace"))) if result.value else "no reason given"
+
+
+def shortest(trial: Trial, history: History, test: _Test, finding: Finding) -> Finding:
+    """Return a finding again, with as few steps as the time allows."""
+    end_s = time.monotonic() + trial.shrinking_s
+    tests = [Diagnosis.plain_run] * (test in _NEED_PLAIN_RUN) + [test]
+
+    def fails(steps: Steps) -> bool:
+        nonlocal finding
+        if time.monotonic() >= end_s:
+            return False
+        found = Diagnosis(trial, attrs.evolve(history, steps=steps)).run(tests)
+        if found is None or (found[0], found[1].clause) != (test, finding.clause):
+            return False
+        finding = found[1]
+        return True
+
+    steps = divergence.shortened([*history.steps], fails)
+    for time_of in filter(None, [_PLAIN_TIME, *steps[:1]]):  # show times only if they matter
+        if fails(still := [step and attrs.evolve(time_of, data=step.data) for step in steps]):
+            steps = still
+            break
+    steps = divergence.shortened(steps, fails)
+    # In the longer history, an earlier test may have been left out, or have passed by chance.
+    history = attrs.evolve(history, steps=steps)
+    if earlier := Diagnosis(trial, history).run([*takewhile(lambda one: one is not test, TESTS)]):
+        return shortest(trial, history, *earlier)
+    if test is Diagnosis.with_reloads:
+        blamed = divergence.blame(trial, steps, query_reads(history.queries))
+        return blamed if blamed and blamed.clause else finding
+    return finding

@@ -1,0 +1,117 @@
+"""Short histories of a workload's commands, with the inputs that real data has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice, zip_longest
+from random import Random
+
+import attrs
+
+from dengine_sm.conformance._fuzz.mutations import FIXED, fields_of, truncations
+from dengine_sm.conformance._fuzz.variations import renamed, similar_to, values_in
+from dengine_sm.conformance._harness.calendar import AWKWARD_TIMES_MS, FIRST_TIME_MS
+from dengine_sm.conformance._harness.findings import Steps
+from dengine_sm.conformance._harness.tally import Tally
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.contract import Entry
+
+_WAITS_MS = (0, 0, 0, 1, 1000, 61_000, 3_600_000, 86_400_000)
+_MOST_EXAMPLES, _MOST_VALUES, _MOST_MALFORMED = 24, 10, 1500
+
+
+@attrs.frozen
+class History:
+    """Entries and reloads, and what else the kit needs to test them."""
+
+    steps: Steps
+    queries: Sequence[bytes] = ()
+    """Queries for the items that those of the workload do not name."""
+    uses_processes: bool = False
+    """Whether it also runs in another process if it passes here, which costs more."""
+
+
+class Histories:
+    """Draws the histories of one trial; the caller adds the results of each to `tally`."""
+
+    def __init__(self, trial: Trial, tally: Tally) -> None:
+        self._tally = tally
+        self._trial, self._rng = trial, Random(trial.seed)  # noqa: S311 - no secret
+        self._commands = trial.single_commands
+        self._examples = trial.given_examples or [*dict.fromkeys(self._commands)][:_MOST_EXAMPLES]
+
+    def of_workload(self) -> Iterator[History]:
+        """Yield the examples in their order, then shuffled and varied, and on awkward days."""
+        rng, examples, trial = self._rng, self._examples, self._trial
+        again = self._entries(examples, FIRST_TIME_MS)
+        yield History(self._steps(examples) + again, uses_processes=True)
+        if trial.is_key_value:  # its commands know no calendar, and are varied by their strategy
+            yield History(self._steps([], self._drawn(60)))
+            return
+        yield History(self._steps([*examples[::-1], *chain(*zip(examples, examples, strict=True))]))
+        for time_ms in AWKWARD_TIMES_MS:
+            still = [*self._drawn(rng.choice([0, 3])), *examples, *self._drawn(3)]
+            yield History(self._steps(still, rng.choices(examples, k=4) + self._drawn(8), time_ms))
+        for size in (6, 6, 12, 12, 60)[-trial.if_fast(5) :]:
+            steps = self._steps(self._drawn(size), self._drawn(size))
+            yield History(steps, uses_processes=size > 50)
+
+    def with_many_items(self) -> Iterator[History]:
+        """Yield the accepted examples with a dozen other values in place of each of theirs.
+
+        The other fields stay, so different keys get equal values. Each example runs for all values
+        before the next one, which may delete the items.
+        """
+        accepted = [one for one, reason in self._tally.commands.items() if reason is None]
+        examples = ([one for one in self._examples if one in accepted] or accepted)[:12]
+        queries = self._trial.workload.queries
+        values = values_in(examples)
+        for old in self._rng.sample(values, min(len(values), self._trial.if_fast(_MOST_VALUES))):
+            names = [old, *similar_to(old)[:13]]
+            groups = [[*dict.fromkeys(renamed(one, old, new) for new in names)] for one in examples]
+            steps = self._steps([])
+            for group in groups:
+                steps += self._entries(group, FIRST_TIME_MS) + [None] * (len(group) > 1)
+            asked = {renamed(one, old, new): None for one in queries[:4] for new in names[:5]}
+            steps += self._entries(examples, FIRST_TIME_MS)
+            yield History(steps, [*asked], uses_processes=True)
+
+    def malformed(self) -> Steps:
+        """Return the examples with a missing or a wrong field, the likeliest mistakes first."""
+        examples = self._examples[:_MOST_EXAMPLES]
+        fields = [field for one in examples for field in fields_of(one) if field.form != "raw"]
+        kinds = [*map(truncations, examples), *(field.mutants() for field in fields), FIXED]
+        drawn = islice(
+            filter(None, chain(*zip_longest(*kinds))), self._trial.if_fast(_MOST_MALFORMED)
+        )
+        commands = [
+            *examples,
+            b"x",
+            *(field.holding("x") for field in fields),
+            *sorted(drawn, key=len),
+        ]
+        return [*filter(None, self._steps(commands))]
+
+    def _drawn(self, count: int) -> list[bytes]:
+        """Return random commands, and fewer of those that were always rejected so far."""
+        weights = [1 if self._tally.commands.get(one) else 6 for one in self._commands]
+        return self._rng.choices(self._commands, weights, k=count)
+
+    def _steps(
+        self, still: Sequence[bytes], later: Sequence[bytes] = (), time_ms: int = FIRST_TIME_MS
+    ) -> list[Entry | None]:
+        """Return commands at one time, then commands while time passes, and a few reloads."""
+        settings = [command for chunk in self._trial.with_settings([]) for command, _ in chunk]
+        steps, waited_ms = self._entries([*settings, *still], time_ms), 0
+        for command in later:
+            waited_ms += self._rng.choice(_WAITS_MS)
+            steps.append(Entry(0, 1, time_ms + waited_ms, 1 + waited_ms, command))
+        if still or later:
+            steps.insert(self._rng.randint(1, len(steps)), None)
+            steps.insert(self._rng.randint(1, len(steps) // 2), None)
+            steps.append(None)
+        return steps
+
+    @staticmethod
+    def _entries(commands: Sequence[bytes], time_ms: int) -> list[Entry | None]:
+        return [Entry(0, 1, time_ms, 1, command) for command in commands]

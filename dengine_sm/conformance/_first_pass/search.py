@@ -1,0 +1,136 @@
+"""Runs the short histories, and notes what they have exercised."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.source_lines import defined_at
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._engine.operations import run_scenarios
+from dengine_sm.conformance._first_pass.diagnosis import (
+    IN_PROCESSES,
+    TESTS,
+    Diagnosis,
+    reason_of,
+    shortest,
+)
+from dengine_sm.conformance._first_pass.histories import Histories, History
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown
+from dengine_sm.conformance._harness.replicas import lost_attributes
+from dengine_sm.conformance._harness.subject import query_reads
+from dengine_sm.conformance._harness.tally import Tally
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import QueryError
+
+_MOST_LISTED = 3
+"""A strategy has no examples; if all its commands are rejected, the report shows this many."""
+
+
+class FirstPass:
+    """One search, which ends at its first finding."""
+
+    def __init__(self, trial: Trial) -> None:
+        self._trial, self.tally = trial, Tally()
+        self.warnings: dict[str, tuple[str, str]] = {}
+        """The arguments of `Trial.warn`, by clause."""
+
+    def run(self) -> Finding | None:
+        """Return the first mistake, with its clause."""
+        trial = self._trial
+        if clause := run_scenarios(trial):
+            return attrs.evolve(trial.findings.popitem()[1], clause=clause)
+        histories = Histories(trial, self.tally)
+        if found := next(filter(None, map(self._test, histories.of_workload())), None):
+            return found
+        if trial.is_key_value:
+            return None
+        if found := next(filter(None, map(self._test, histories.with_many_items())), None):
+            return found
+        if self.tally.accepted and len(self.tally.states) == 1:
+            self.warnings["DET-1"] = "no read has ever changed", "give queries that show the state"
+        history = History(histories.malformed())
+        failed = Diagnosis(trial, history).run([Diagnosis.plain_run])
+        return failed and shortest(trial, History(failed[1].steps or history.steps), *failed)
+
+    def _test(self, history: History) -> Finding | None:
+        diagnosis = Diagnosis(self._trial, history)
+        tests = [one for one in TESTS if history.uses_processes or one not in IN_PROCESSES]
+        if failed := diagnosis.run(tests):
+            earlier = [one for one in [*TESTS][: [*TESTS].index(failed[0])] if one not in tests]
+            return shortest(self._trial, history, *(diagnosis.run(earlier) or failed))
+        for entry, result in zip(diagnosis.log, diagnosis.results, strict=True):
+            if entry.data:
+                self.tally.count(entry.data, None if result.succeeded else reason_of(result))
+        self.tally.states.update(hash(repr(state)) for state in diagnosis.states)
+        self.tally.snapshots += history.steps.count(None)
+        if not self._trial.is_key_value:
+            self._look_for_doubts(diagnosis)
+        return None
+
+    def _look_for_doubts(self, diagnosis: Diagnosis) -> None:
+        """Warn of what is usually a mistake, although replicas agree."""
+        rejected, log = diagnosis.still_rejections(), diagnosis.log
+        blanked = [
+            attrs.evolve(one, data=b"") if at in rejected else one for at, one in enumerate(log)
+        ]
+        with Case(self._trial) as case:  # the checks report an error
+            driver = case.open()
+            self._ask(driver, diagnosis.states)
+            results = driver.apply(EntryBlock.of(blanked))
+            self._ask(driver, ())
+            for at, pair in enumerate(zip(diagnosis.results, results, strict=True)):
+                if at not in rejected and differ(*pair):
+                    command = self._trial.describe(log[at].data)
+                    what = f"{command} has another result if earlier commands were rejected"
+                    self.warnings.setdefault(
+                        "APPLY-5", (what, "reject a command before any change")
+                    )
+                    break
+            if isinstance(driver.machine, Adapter) and "SNAP-2" not in self.warnings:
+                (copy := case.open()).install(*case.snapshot(driver))
+                if lost := lost_attributes(driver, copy):
+                    place = defined_at(driver.machine.runner.cls, "save")
+                    self.warnings["SNAP-2"] = (
+                        f"{lost}{place}, which no answer shows",
+                        "save it and give a query for it, or begin a cache's name with _",
+                    )
+
+    def _ask(self, driver: Driver, states: Sequence[Mapping[str, Any]]) -> None:
+        """Note which queries have an answer in any of the states, and why the others have none."""
+        for query in self._trial.workload.queries:
+            (name,) = query_reads([query])
+            if any(state[name] is not QueryError for state in states):
+                self.tally.queries[query] = None
+            try:
+                driver.machine.handle_query(query)
+            except QueryError as exc:
+                self.tally.queries.setdefault(query, shown(repr(str(exc))))
+                # The adapter turns any exception into this one; an author's own has no such cause.
+                if (cause := exc.__cause__) and str(exc).startswith(type(cause).__name__):
+                    what = f"the query {shown(query)} raises {describe_error(cause)}"
+                    self.warnings.setdefault("READ-5", (what, "raise Rejected if that is meant"))
+
+    def summary(self) -> dict[str, Any]:
+        """Return the field `exercised` of the report."""
+        tally, trial = self.tally, self._trial
+        examples = trial.given_examples or (
+            [] if tally.accepted else [*tally.commands][:_MOST_LISTED]
+        )
+        return tally.summary() | {
+            "never_accepted": [
+                {"example": trial.describe(one), "reason": reason}
+                for one in examples
+                if (reason := tally.commands.get(one))
+            ],
+            "never_answered": [
+                {"example": shown(one), "reason": reason}
+                for one, reason in tally.queries.items()
+                if reason
+            ],
+        }

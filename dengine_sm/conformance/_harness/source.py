@@ -1,0 +1,56 @@
+"""Finds the author's line for a finding."""
+
+from __future__ import annotations
+
+import linecache
+import re
+from collections.abc import Iterable
+
+from dengine_sm._base.source_lines import defined_at
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._harness.findings import Finding
+from dengine_sm.conformance._harness.subject import engine_of
+from dengine_sm.kv import KeyValueStateMachine
+
+_PLACE = re.compile(r"(?:^|\()(/[^()\n]+\.py):(\d+)")
+_METHODS = {
+    "START-1": ("__init__", "__init__", "__init__"),
+    "START": ("__init__", "start stop", "open close"),
+    "CRASH-2": ("", "flush start", "flush write"),
+    "CRASH-3": ("", "flush", "flush"),
+    "CRASH": ("", "apply_chunk flush", "write"),
+    "SNAP-1": ("save", "generate_snapshot_data", "view"),
+    "SNAP-3": ("save", "generate_snapshot_data", "view"),
+    "SNAP": ("save load", "generate_snapshot_data apply_snapshot_from_file", "view"),
+    "READ-1": ("get", "apply_chunk get", "write get"),
+    "READ-2": ("scan_prefix", "scan_prefix", "view"),
+    "READ-5": ("query", "handle_query", ""),
+    "READ": ("get", "get", "get"),
+    "SHARE": ("", "", "open_shared_reader"),
+    "DET-1": ("apply query", "apply_chunk", "write"),
+    "": ("apply", "apply_chunk", "write"),
+}
+"""The methods that keep a clause: in a class with four methods, with twenty, and in an engine."""
+
+
+def source_of(finding: Finding, clause: str, machine: object) -> str:
+    """Return the line that a finding names, or else those of the methods that keep its clause."""
+    if named := _lines([finding.observed, finding.what]):
+        return named
+    four, twenty, of_engine = next(_METHODS[one] for one in _METHODS if clause.startswith(one))
+    if isinstance(machine, Adapter):
+        owner, names = machine.runner.cls, four.split()
+    elif type(machine) is KeyValueStateMachine:
+        owner, names = engine_of(machine), of_engine.split()
+    else:
+        owner, names = type(machine), twenty.split()
+    if (call := re.match(r"(\w+)\(", finding.what)) and hasattr(owner, call[1]):
+        names.insert(0, call[1])
+    return _lines(defined_at(owner, name) for name in names)
+
+
+def _lines(texts: Iterable[str]) -> str:
+    places = dict.fromkeys(one for text in texts for one in _PLACE.findall(text)[-1:])
+    return "\n".join(
+        f"{file}:{at}: {linecache.getline(file, int(at)).strip()}" for file, at in places
+    )

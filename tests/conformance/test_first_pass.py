@@ -1,0 +1,218 @@
+"""One cause gives one finding, under its clause and with the author's line."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from conformance import ordinary
+from conformance.test_doors import ROOT, run, run_here
+from support.effort import EFFORT
+from support.variants import with_repeats
+
+from dengine_sm.conformance import Workload
+from dengine_sm.conformance._first_pass.search import FirstPass
+from dengine_sm.conformance._fuzz.variations import renamed, varied
+from dengine_sm.conformance._harness.findings import shown_apart, shown_command
+from dengine_sm.conformance._harness.trial import Trial
+
+SUITE = """
+import pytest
+from conformance import custom, ordinary
+from dengine_sm.conformance import StateMachineTests
+
+class TestClock(StateMachineTests):
+    workload = ordinary.subject_of("Shelf").workload
+
+    @pytest.fixture
+    def open_state_machine(self):
+        return ordinary.ReadsTheClock
+
+class TestKnown(TestClock):
+    pass
+
+class TestDurable(StateMachineTests):
+    workload = custom.Bank.workload
+
+    @pytest.fixture
+    def open_state_machine(self):
+        return custom.DurableBank
+
+    def test_declared(self, subject):
+        assert subject.survives.value == "kill"
+"""
+KNOWN_FAILURE = """
+import pytest
+
+def pytest_itemcollected(item):
+    if "TestKnown::test_det_2" in item.nodeid:
+        item.add_marker(pytest.mark.xfail(strict=True))
+"""
+
+
+@pytest.fixture
+def first_pass(tmp_path, fork_server):
+    def search(name, seed=0):
+        with closing(
+            Trial(ordinary.subject_of(name), "quick", tmp_path, seed, fork_server)
+        ) as trial:
+            trial.shrinking_s = 600
+            with trial.judging(""):
+                if finding := (first := FirstPass(trial)).run():
+                    trial.keep([finding])
+                    trial.clause = finding.clause
+            return first
+
+    return search
+
+
+def kit(arguments, directory, tests=""):
+    command = f"dengine-sm conformance {arguments} --profile quick --json result.json"
+    finished = run(f"TMPDIR={directory} {command} -- -k '{tests}'", directory)
+    return finished, json.loads((directory / "result.json").read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ordinary.names_with("expected"))
+def test_an_ordinary_mistake_is_found_under_its_clause(name, first_pass):
+    clause, pattern = getattr(ordinary, name).expected
+
+    with pytest.raises(
+        pytest.fail.Exception, match=f"(?s)^{clause} is broken: .*{pattern}"
+    ) as failure:
+        first_pass(name)
+
+    assert {*re.findall(r"\w+\.py", str(failure.value))} == {"ordinary.py"}
+    assert str(failure.value).count("\n") < 30
+
+
+@pytest.mark.slow
+def test_what_breaks_no_clause_gets_a_warning(first_pass):
+    warnings = {clause: what for clause, (what, _) in first_pass("Careless").warnings.items()}
+
+    assert warnings["SNAP-2"].startswith("self.last differs after save and load")
+    assert warnings["APPLY-5"].endswith("has another result if earlier commands were rejected")
+    assert re.search(r"b'all' raises ZeroDivisionError: .*ordinary.py:\d+", warnings["READ-5"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", with_repeats(["Till", "Shelf"], ["Shelf"]))
+def test_a_correct_machine_passes_and_its_rejected_example_is_named(name, first_pass):
+    for seed in range(EFFORT):
+        first = first_pass(name, seed)
+
+        counts = first.summary()
+        assert min(counts[key] for key in ("accepted", "rejected", "states", "snapshots")) > 20
+        assert counts["never_accepted"][-1]["example"] == repr(getattr(ordinary, name).commands[-1])
+        assert first.warnings == {}
+
+
+@pytest.mark.slow
+def test_the_readme_shows_the_one_finding_of_its_class(tmp_path):
+    code, console = re.findall(r"```\w+\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[:2]
+    (tmp_path / "wallet.py").write_text(re.sub(r" +if .*\n.*\n", "", code))
+    command, *shown = console.splitlines()
+
+    finished, result = kit(command.removeprefix("$ dengine-sm conformance"), tmp_path)
+
+    assert [line for line in shown if line.removesuffix(" ...") not in finished.stdout] == []
+    assert (finished.returncode, finished.stdout.count("\n") < 45) == (1, True)
+    clauses = {one["clause"]: one for one in result["clauses"]}
+    assert [name for name, one in clauses.items() for _ in one["findings"]] == ["APPLY-5"]
+    assert clauses["SNAP-2"]["not_tested"][0]["what"] == "APPLY-5 is broken"
+    assert "--command=5 --command=x --query=total" in clauses["APPLY-5"]["reproduce"]
+
+
+@pytest.mark.slow
+def test_a_late_finding_is_listed_under_its_cause_with_its_whole_history(tmp_path):
+    arguments = "conformance.ordinary:SavesOnePage --command 'put tea 5' --query all"
+
+    finished, result = kit(arguments, tmp_path, "snap_1 or snap_2 or det_1")
+
+    assert [one["outcome"] for one in result["clauses"]] == ["skipped", "failed", "skipped"]
+    assert re.findall(r"^(\S+) is broken", finished.stdout, re.M) == ["SNAP-2"]
+    assert "def save" in result["clauses"][1]["findings"][0]["source"]
+    history = Path(re.search("the whole history: (.*)", finished.stdout)[1]).read_text()
+    assert history.count("apply(b'put ") > 100 > finished.stdout.count("\n")
+
+
+@pytest.mark.slow
+def test_nothing_counts_as_tested_if_no_command_is_accepted(tmp_path):
+    arguments = "conformance.ordinary:ReadsTheClock --command 'putt tea 5' --query al"
+
+    finished, result = kit(f"{arguments} --report page.html", tmp_path, "det_2 or read_5")
+
+    reasons = [one["not_tested"][0]["what"] for one in result["clauses"]]
+    assert reasons == ["no query was answered", "no command was accepted"]
+    assert (finished.returncode, result["exercised"]["accepted"]) == (0, 0)
+    assert "never accepted: b'putt tea 5': 'expected put or take'" in finished.stdout
+    assert "expected put or take" in (tmp_path / "page.html").read_text()
+
+
+@pytest.mark.slow
+def test_in_a_suite_a_known_failure_hides_no_test_and_a_class_declares_for_itself(tmp_path):
+    (tmp_path / "test_mine.py").write_text(SUITE)
+    (tmp_path / "conftest.py").write_text(KNOWN_FAILURE)
+
+    output = run("pytest -v -k 'declared or (start_3 or det_2) and not Durable'", tmp_path).stdout
+
+    outcomes = re.findall(r"^test_mine\S+ (\w+)", output, re.M)
+    assert outcomes == ["SKIPPED", "FAILED", "PASSED", "XFAIL", "PASSED"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ("conformance.ordinary:Shelf", "as in --command 'add 5' --query total"),
+        ("conformance.ordinary:Shelf --query all", "has no commands to test"),
+        ("conformance.ordinary:Shelf --command ''", "an empty command"),
+        ("conformance.ordinary:Shelve --command 5", "has no attribute 'Shelve'"),
+        ("conformance.ordinary:json --command 5", "expected the class of a state machine"),
+        ("--log nats --command 5", "only for a custom state machine"),
+    ],
+)
+def test_the_command_says_what_it_needs(arguments, advice, tmp_path):
+    finished = run_here(f"dengine-sm conformance {arguments}", tmp_path)
+
+    assert finished.exit_code in (2, 3)
+    assert advice in finished.stderr
+
+
+@pytest.mark.parametrize("commands", [[], b"5", ["5"], {b"5"}])
+def test_examples_are_a_list_of_bytes(commands):
+    with pytest.raises(TypeError, match="expected commands as a list of bytes"):
+        Workload("wallet", commands, queries=[b"total"])
+
+
+def test_queries_in_the_place_of_reads_are_refused():
+    with pytest.raises(TypeError, match=r"or else queries=\["):
+        Workload("wallet", [b"5"], [b"total"])
+
+
+@pytest.mark.parametrize(
+    ("example", "variant"),
+    [
+        (b"5", b"10"),
+        (b"put tea 5", "put Zoë 5".encode()),
+        (b'{"day":"2024-05-01"}', b'{"day":"2028-02-29"}'),
+        (b"sell SKU-07 1.50", b"sell SKU-10 1.50"),
+        (b"\x82\x63add\x05", b"\x82\x63add\x0a"),
+        (b"\x01\x05", b"\x01\x0a"),
+    ],
+)
+def test_an_example_is_varied_in_its_own_format(example, variant):
+    assert variant in varied([example])
+
+
+def test_a_number_in_json_is_renamed_like_a_word():
+    assert [renamed(one, "7", "8") for one in (b"get 7", b'{"id":7}')] == [b"get 8", b'{"id":8}']
+
+
+def test_long_values_are_shown_where_they_differ():
+    one, other = shown_apart(*(b"a" * 9000 + word + b"z" * 9000 for word in (b"tea", b"jam")))
+
+    assert ("ateaz" in one, "ajamz" in other, len(one) < 120) == (True, True, True)
+    assert shown_command(b"add " + b"9" * 5000) == "b'add ' + b'9' * 5000"
