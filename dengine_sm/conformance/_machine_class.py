@@ -34,6 +34,9 @@ from dengine_sm.plugins import GROUP, Backend, find
 if TYPE_CHECKING:
     from dengine_sm.application._hosted.conformance.suite import MachineTests
 
+_SIGNS = {"apply", "query", "apply_chunk", "last_applied", "__getattr__"}
+"""A class with one of these is meant as a state machine, and the loader lists its mistakes."""
+
 
 def names_a_class(name: str) -> bool:
     """Tell MODULE:CLASS from the name of a backend."""
@@ -83,10 +86,10 @@ def class_subject(place: str) -> Subject:
     factory = found = _imported(place)
     if all(hasattr(found, one) for one in ("open", "write", "view")):
         factory = functools.partial(_on_engine, found)
-    elif not callable(found) or hasattr(found, "open_state_machine"):
+    elif not callable(found) or (isinstance(found, type) and _SIGNS.isdisjoint(dir(found))):
         raise ConfigError(
-            f"{place}: expected the class of a state machine or of an engine, observed "
-            f"{found!r:.80}; pytest runs a StateMachineTests class"
+            f"{place}: expected a subclass of Machine or MachineTests, a custom state machine or "
+            f"an engine, observed {found!r:.80}; pytest runs a StateMachineTests class"
         )
     workload = with_given_examples(place, None)
     if (

@@ -156,7 +156,7 @@ class ListsASet(Shelf):
 
 
 class UsesLocalTime(Shelf):
-    expected = "DET-1", "and time zone"
+    expected = "DET-1", "another time zone"
 
     def put(self, name, count):
         return datetime.fromtimestamp(self.entry.time_ms // 1000)

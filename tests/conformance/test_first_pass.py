@@ -19,6 +19,7 @@ from dengine_sm.conformance._fuzz.variations import renamed, varied
 from dengine_sm.conformance._harness.findings import shown_apart, shown_command
 from dengine_sm.conformance._harness.trial import Trial
 
+REPEATS = ["ListsASet", "RollsDiceForLargeOrders", "SavesByValue"]
 SUITE = """
 import pytest
 from conformance import custom, ordinary
@@ -76,7 +77,7 @@ def kit(arguments, directory, tests=""):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ordinary.names_with("expected"))
+@pytest.mark.parametrize("name", with_repeats(ordinary.names_with("expected"), REPEATS))
 def test_an_ordinary_mistake_is_found_under_its_clause(name, first_pass):
     clause, pattern = getattr(ordinary, name).expected
 
@@ -170,7 +171,7 @@ def test_in_a_suite_a_known_failure_hides_no_test_and_a_class_declares_for_itsel
         ("conformance.ordinary:Shelf --query all", "has no commands to test"),
         ("conformance.ordinary:Shelf --command ''", "an empty command"),
         ("conformance.ordinary:Shelve --command 5", "has no attribute 'Shelve'"),
-        ("conformance.ordinary:json --command 5", "expected the class of a state machine"),
+        ("conformance.ordinary:json --command 5", "a custom state machine or an engine"),
         ("--log nats --command 5", "only for a custom state machine"),
     ],
 )

@@ -63,7 +63,7 @@ def upgrade(cls, root, *earlier):
 
 
 def commands_in(finding):
-    return re.findall(r"ms: b'(\w+)", "\n".join(finding.history))
+    return re.findall(r"apply\(b'(\w+)", "\n".join(finding.history))
 
 
 @pytest.mark.slow
@@ -83,7 +83,7 @@ def test_a_lost_order_that_no_answer_shows_passes(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "call"),
-    [("LoadsNoJoin", "apply_snapshot_from_file"), ("LoadsTuples", "apply_chunk")],
+    [("LoadsNoJoin", "load"), ("LoadsTuples", "apply")],
 )
 def test_an_exception_is_shrunk_and_names_its_call(name, call, tmp_path):
     (finding,), _ = after(reload_and_probe, lives.subject_of(name), tmp_path)

@@ -138,7 +138,7 @@ class DropsEmptyAccounts(InCents):
 
 
 class ConvertsToTuples(Limited):
-    finding = "apply_chunk fails"
+    finding = "apply fails"
 
     def convert(self):
         self.accounts = {name: tuple(one) for name, one in self.accounts.items()}

@@ -97,7 +97,7 @@ class Diagnosis:
     def watched(self, case: Case) -> None:
         """Applying looks at no clock, randomness, environment, file or network."""
         if self.log and self._trial.subject.load:
-            expect_log_alone(case, self._chunks)
+            expect_log_alone(case, [EntryBlock.of([entry]) for entry in self.log])
 
     def repeated(self, case: Case) -> None:
         """A second instance gives the same answers."""

@@ -46,7 +46,8 @@ def expect_same_elsewhere(case: Case, chunks: Sequence[EntryBlock], hash_seed: i
     """Apply chunks here and in another process, and compare after each."""
     driver = case.open()
     process = case.trial.spawn(replay, case.trial.directory(), chunks, hash_seed=hash_seed)
-    where = "in a process with another hash seed and time zone"
+    where = "in a process with another hash seed"
+    case.history.insert(0, "(the other process orders sets differently, and has another time zone)")
     for chunk, (results, _, state) in zip(chunks, process, strict=True):
         case.expect_same_results(f"result of an entry {where}", chunk, driver.apply(chunk), results)
         case.expect_same(f"the state {where}", driver.state(), state)

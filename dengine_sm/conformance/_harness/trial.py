@@ -222,7 +222,7 @@ class Trial(BaseTrial):
         """The examples with their variants, or commands that were drawn one by one."""
         if self.given_examples:
             return varied(self.given_examples)
-        return self.commands if self.is_key_value else _drawn(self.strategy, 200, self.seed)
+        return _drawn(self.strategy, 60 if self.is_key_value else 200, self.seed)
 
     @property
     def strategy(self) -> SearchStrategy[bytes]:
