@@ -6,7 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from itertools import count, product
 from pathlib import Path
 from types import SimpleNamespace
@@ -251,3 +251,24 @@ async def test_a_full_store_keeps_its_history_until_that_is_given_up(
         for _ in range(4):
             await freed.put(os.urandom(VALUE_BYTES))
         await until_async(lambda: freed.node.status().first_index > first_index)
+
+
+@pytest.mark.parametrize(("store", "machine"), [(nats, Album)], indirect=["store"])
+async def test_a_lower_retention_frees_a_stream_that_has_filled_before_its_first_snapshot(
+    serving, monkeypatch
+):
+    async def is_stored():
+        with suppress(DEngineError):
+            await freed.put(os.urandom(VALUE_BYTES))
+            return True
+
+    monkeypatch.setattr("dengine_sm.node._snapshotter._POLL_S", 1000)
+    async with serving(MONTH) as full:
+        with pytest.raises(DEngineError, match="is full"):
+            for _ in range(1000):
+                await full.put(os.urandom(50_000))
+    monkeypatch.setattr("dengine_sm.node._snapshotter._POLL_S", 0.05)
+
+    async with serving(LOWER) as freed:
+        assert await freed.get() == full.value
+        await until_async(is_stored)

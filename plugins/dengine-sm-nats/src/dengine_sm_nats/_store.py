@@ -49,6 +49,8 @@ _STORED_BYTES = 200
 """More than what the servers store with a message beside its data."""
 _FIRST_BARRIERS = 16
 """So many of a connection may use the room for marks, so that tools can open a full stream."""
+_FIRST_RECORDS = 8
+"""The same for the small commands of a start, so that a lower retention gets to its snapshot."""
 
 
 class NatsStore:
@@ -86,7 +88,7 @@ class NatsStore:
         """The key that was sent last, and the lane as it was before."""
         self._vouched = self._last_read = (Place(), 0)
         """Places that the stream had, each with the connection that showed it."""
-        self._room_bytes, self._barriers = 0.0, 0
+        self._room_bytes, self._barriers, self._records = 0.0, 0, 0
         await self.servers.open()
         await self.servers.refuse_unknown(self._blobs, SNAPSHOTS)
 
@@ -142,7 +144,9 @@ class NatsStore:
         while True:
             is_repeated = self._attempt is not None and self._attempt[0] == key
             if self._attempt is None or not is_repeated:
-                await self._take_room(len(data))
+                self._records += 1
+                is_of_start = self._records <= _FIRST_RECORDS and len(data) < self.max_bytes / 256
+                await self._take_room(len(data), self.max_bytes / 10 if is_of_start else 0)
                 # Without an answer the lane is given up: the message may still arrive there.
                 self._attempt, self._lane = (key, *(self._lane or await self._new_lane())), None
             _, subject, last = self._attempt
