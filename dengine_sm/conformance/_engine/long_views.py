@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 import pytest
 
+from dengine_sm.conformance._harness.base_trial import clause_of
 from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import LOAD_REMEDY, Trial
@@ -108,14 +109,10 @@ class HoldingFixtures:
     @pytest.fixture(autouse=True)
     def _hold_views(self, request: pytest.FixtureRequest, _holder: Any) -> None:
         # During START-1 the fork server is still loading.
-        if _clause_of(request.node) in (None, "START-1"):
+        if clause_of(request.node) in ("", "START-1"):
             return
         siblings = (item for item in request.session.items if item.parent is request.node.parent)
-        if "READ-2" in map(_clause_of, siblings):
+        if "READ-2" in map(clause_of, siblings):
             trial = request.getfixturevalue("trial")
             variant = request.node.name.partition("[")[2]  # of a fixture with parameters
             _started[trial] = _holder(variant, trial)
-
-
-def _clause_of(item: Any) -> str | None:
-    return getattr(getattr(item, "function", None), "clause", None)

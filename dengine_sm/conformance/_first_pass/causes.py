@@ -13,6 +13,7 @@ from dengine_sm._loader.traits import traits_of
 from dengine_sm.conformance._first_pass.diagnosis import TESTS, Diagnosis, shortest
 from dengine_sm.conformance._first_pass.histories import History
 from dengine_sm.conformance._first_pass.search import FirstPass
+from dengine_sm.conformance._harness.base_trial import clause_of
 from dengine_sm.conformance._harness.findings import CLAUSES, Finding
 from dengine_sm.conformance._harness.skips import IS_BROKEN, not_tested
 from dengine_sm.conformance._harness.subject import HOW_TO_GIVE_EXAMPLES
@@ -55,7 +56,7 @@ class Causes:
             clause: one
             for one in item.session.items
             if one.parent is item.parent and _variant(one) == _variant(item)
-            if (clause := getattr(getattr(one, "function", None), "clause", "")) in CLAUSES
+            if (clause := clause_of(one)) in CLAUSES
         }
         # Another worker of pytest-xdist has another hash seed, and may not find the same.
         self._may_hand_over = not hasattr(item.config, "workerinput")

@@ -125,6 +125,8 @@ class BaseTrial:
                 return faulthandler.cancel_dump_traceback_later()
             os.write(terminal, f"\n  {item.name} is still running ".encode())
         self.keep([Finding(call, f"that it returns within {limit_s:g} s", "it hangs")])
+        if self.clause not in map(clause_of, item.session.items):
+            self.clause = clause
         # A thread cannot be stopped, so this one reports in its place.
         failure = pytest.CallInfo.from_call(lambda: self._judge(clause), "call")
         if capture := plugins.getplugin("capturemanager"):
@@ -168,6 +170,11 @@ class BaseTrial:
 
     def _located(self, finding: Finding, clause: str) -> Finding:
         return finding
+
+
+def clause_of(test: pytest.Item) -> str:
+    """Return the clause that a test checks; empty if the test is not the kit's."""
+    return getattr(getattr(test, "function", None), "clause", "")
 
 
 def profile_and_seed(request: pytest.FixtureRequest) -> tuple[str, int | str]:
