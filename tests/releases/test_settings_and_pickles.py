@@ -158,7 +158,8 @@ def example_of(cls):
     if not inspect.isfunction(cls.__init__):
         return cls("message")
     parameters = [*inspect.signature(cls.__init__).parameters.values()][1:]
-    return cls(**{one.name: one.name for one in parameters if one.name != "traceback"})
+    named = {one.name: one.name for one in parameters if one.name != "traceback"}
+    return cls(*filter(None, [named.pop("args", None)]), **named)
 
 
 @pytest.mark.parametrize("how", ["copy", "deepcopy", "pickle", "pickle 0"])
