@@ -17,7 +17,9 @@ from dengine_sm_postgres import _primary
 from postgres_machinery import AWKWARD_SETTINGS, levels_of_commits, opened, until, write_together
 
 from dengine_sm._base.platform import signal_at_parent_death
+from dengine_sm.errors import CommitLogError
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.log.store import StoreUnavailableError
 
 PROGRAM = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
 pytestmark = pytest.mark.skipif(not PROGRAM, reason="on Debian: apt-get install pgbouncer")
@@ -40,10 +42,11 @@ def pooler(one_database):
         f"transaction = {target} pool_mode=transaction pool_size=2\n"
         f"rotating = {target} pool_mode=transaction pool_size=3\n"
         f"awkward = {target} pool_mode=transaction pool_size=3\n"
+        f"moving = {target}\n"
         f"lazy = {target} pool_mode=transaction pool_size=1\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
         "auth_type = plain\nauth_file = users\nserver_round_robin = 1\n"
-        "ignore_startup_parameters = search_path\n"
+        "ignore_startup_parameters = search_path\npidfile = pgbouncer.pid\n"
     )
     with subprocess.Popen(
         [PROGRAM, "--quiet", "pgbouncer.ini"],
@@ -152,3 +155,24 @@ async def test_commits_are_synchronous_and_the_pool_keeps_its_default(database, 
         async with opened(**database.options(**options)) as store:
             assert await levels_of_commits(database, tmp_path, **options) == ["on"]
             assert await store._fetch("SHOW synchronous_commit") == [("off",)]
+
+
+@pytest.mark.slow
+async def test_a_database_that_a_reload_omits_ends_only_a_start(database, pooler):
+    options, directory = database.options(dsn=pooler + "moving"), database.primary.directory
+    async with opened(**options) as store:
+        settings = directory / "pgbouncer.ini"
+        settings.write_text(settings.read_text().replace("moving =", "moved ="))
+        os.kill(int((directory / "pgbouncer.pid").read_text()), signal.SIGHUP)
+        cause = ""
+        while "no such database" not in cause:
+            try:
+                await store.members()
+            except StoreUnavailableError as exc:
+                cause, is_lasting = str(exc), exc.is_lasting
+        assert not is_lasting
+
+    with pytest.raises(CommitLogError, match="no such database") as caught:
+        async with opened(**options):
+            pass
+    assert caught.value.is_lasting

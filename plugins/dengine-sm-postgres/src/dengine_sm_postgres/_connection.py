@@ -27,13 +27,16 @@ from dengine_sm_postgres._dsn import start_connecting
 _SOCKET_DIRECTORIES = "/var/run/postgresql", "/run/postgresql", "/tmp", "/private/tmp"  # noqa: S108
 _CONNECT_STATES = {
     "53300": "too many (clients|connections)|remaining connection slots",
-    "3D000": "database .* does not exist|no such database",
+    "3D000": "database .* does not exist",
     "28000": "authentication failed|no password supplied|pg_hba.conf|not permitted to log in"
     "|permission denied for database|does not exist|channel binding|certificate|private key"
-    "|authentication method|server does not support SSL|no such user",
+    "|authentication method|server does not support SSL|no such (user|database)",
     "22023": "unrecognized configuration parameter|invalid .*value|cannot be changed",
 }
-"""libpq gives no SQLSTATE for a failed connection. A text that is not listed is retried."""
+"""libpq gives no SQLSTATE for a failed connection. A text that is not listed is retried.
+
+PgBouncer's "no such database" counts as a refused login: a reload in a failover may omit one.
+"""
 _integer = partial(int.from_bytes, signed=True)
 _DECODERS: dict[int, Callable[[bytes], Any]] = {
     16: any,  # bool
