@@ -217,3 +217,17 @@ async def test_secrets_in_addresses_are_not_shown(server, open_store, caplog, mo
             await open_store(server, **changes)
 
         assert "s3" not in f"{refused.value} {caplog.text} {NatsLogOptions(**changes)!r}"
+
+
+async def test_a_refused_login_for_monitoring_ends_the_start(server, open_store):
+    async def refuse(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        with closing(writer):
+            writer.write(b"HTTP/1.0 401 Unauthorized\r\n\r\n")
+
+    async with await asyncio.start_server(refuse, "127.0.0.1", 0) as proxy:
+        address = f"http://me:s3cret@127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        with pytest.raises(CommitLogError, match="refuses the login") as refused:
+            await open_store(server, monitoring=[address])
+
+    assert refused.value.is_lasting and "s3cret" not in str(refused.value)

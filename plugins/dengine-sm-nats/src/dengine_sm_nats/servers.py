@@ -192,7 +192,9 @@ class Servers:
         addresses = self._options.monitoring
         deadline_s = time.monotonic() + self._options.timeout_s
         while True:
-            answers = await asyncio.gather(*(asyncio.to_thread(_syncs, one) for one in addresses))
+            asked = (asyncio.to_thread(_get, one, "/jsz") for one in addresses)
+            pages = await asyncio.gather(*asked)
+            answers = [_syncs(one or {}) for one in pages]
             if False in answers:
                 lazy = _shown(addresses[answers.index(False)])
                 raise CommitLogError(
@@ -203,6 +205,10 @@ class Servers:
                 )
             if answers.count(True) > self._options.replicas // 2:
                 return
+            if None in pages and len(pages) - pages.count(None) <= self._options.replicas // 2:
+                refusing = _shown(addresses[pages.index(None)])
+                text = f"log.options.monitoring: {refusing} refuses the login; check its password"
+                raise CommitLogError(text, is_lasting=True)
             if not addresses or time.monotonic() > deadline_s:
                 raise CommitLogError(
                     f"log.options.monitoring: {answers.count(True)} of {len(addresses)} addresses "
@@ -477,14 +483,19 @@ def _tls(options: NatsLogOptions) -> ssl.SSLContext | None:
     return context
 
 
-def _syncs(address: str) -> bool | None:
+def _syncs(page: dict[str, Any]) -> bool | None:
     """Return whether a server syncs before it acknowledges; None if it does not tell."""
-    config = monitor(address, "/jsz").get("config")
+    config = page.get("config")
     return bool(config.get("sync_always")) if isinstance(config, dict) else None
 
 
 def monitor(address: str, path: str) -> dict[str, Any]:
     """Return the answer of a monitoring endpoint; empty if there is none."""
+    return _get(address, path) or {}
+
+
+def _get(address: str, path: str) -> dict[str, Any] | None:
+    """Do the same, but return None if the login is refused."""
     try:
         url, headers = urlsplit(address), {}
         user, _, host = url.netloc.rpartition("@")
@@ -493,6 +504,7 @@ def monitor(address: str, path: str) -> dict[str, Any]:
         kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
         with closing(kind(host, timeout=_ATTEMPT_S)) as connection:
             connection.request("GET", path, headers=headers)
-            return dict(json.load(connection.getresponse()))
+            with connection.getresponse() as response:
+                return None if response.status in (401, 403) else dict(json.load(response))
     except (OSError, http.client.HTTPException, ValueError, TypeError):
         return {}
