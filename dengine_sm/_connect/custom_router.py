@@ -15,7 +15,7 @@ from dengine_sm._connect.custom_socket import Outcomes, commit_here, send_envelo
 from dengine_sm._connect.election import Happened
 from dengine_sm._connect.election_loop import ElectionLoop
 from dengine_sm._connect.fingerprint import FORMAT, CodeFingerprint
-from dengine_sm._connect.router import TEMPORARY, Router, as_from_server, failure, report_call
+from dengine_sm._connect.router import Router, as_from_server, failure, report_call
 from dengine_sm._connect.start_failures import is_machines_own, not_deployed, other_version
 from dengine_sm.client import Client
 from dengine_sm.client._client import send_envelope
@@ -23,7 +23,6 @@ from dengine_sm.client.watch import wait_for_other
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import (
     ClientError,
-    CommitLogError,
     DEngineError,
     ProposalOutcomeUnknown,
     QueryError,
@@ -33,8 +32,6 @@ from dengine_sm.node import Node
 from dengine_sm.node._openings import opening_for, refusing_format
 from dengine_sm.node._session import IS_CUSTOM
 from dengine_sm.node._session_table import Refusal
-
-_WATCH_PAUSE_S = 0.1
 
 
 class CustomRouter(Router):
@@ -160,21 +157,13 @@ class CustomRouter(Router):
 
         return await self.retry(ask, spent_s=spent_s)
 
-    @staticmethod
-    def is_outage(error: DEngineError) -> bool:
-        """Tell whether a query has failed only because the node or its log is out of reach."""
-        if isinstance(error, ClientError):
-            return error.code in TEMPORARY and not error.is_lasting
-        return isinstance(error, CommitLogError) and not error.is_lasting  # of this process's start
-
-    async def wait_for_change(self, query: bytes, answer: bytes | None) -> None:
-        """Return when a query may have another answer; if it has got none, after a pause."""
+    async def wait_for_change(self, query: bytes, answer: bytes) -> None:
+        """Return when a query may have another answer, also in the primary worker."""
         try:
-            if answer is not None:
-                # The next query waits for a node; one of 0.5.0 has no such stream.
-                with suppress(ClientError):
-                    return await wait_for_other(self.client.servers, query, answer)
-            await asyncio.sleep(_WATCH_PAUSE_S)
+            # The next query waits for a node; one of 0.5.0 has no such stream.
+            with suppress(ClientError):
+                return await wait_for_other(self.client.servers, query, answer)
+            await self.pause_watch()
         finally:
             if self._is_closing:  # also if that has cancelled the wait
                 raise failure("the connection was closed", "CLOSED", is_known=True)

@@ -1,20 +1,24 @@
 """A watch pauses while the node or its log is out of reach."""
 
 import asyncio
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 
 import pytest
 from connect.hosts import hosting
 from connect.test_serve import Declared, Shop, opened  # noqa: F401 - a fixture
+from connect.test_urls import url as url
 from support.logs import LOGS, LogServer
 from support.polling import until_async
 from support.ports import free_port
+from support.variants import usually
 
 from dengine_sm import ClientError, CommitLogError, DEngineError, NodeConfig, connect, connect_async
-from dengine_sm._connect import custom_router
+from dengine_sm._connect import router
 from dengine_sm._connect.custom_connection import _Watch
 from dengine_sm._connect.custom_dispatcher import CustomDispatcher
+from dengine_sm._connect.serving import NodeRunner
+from dengine_sm.application._hosted.connect.host_link import HostLink
 from dengine_sm.config import LogSection, NodeSection, ServerSection
 
 # ruff: noqa: F811 - the fixture
@@ -96,6 +100,43 @@ async def test_a_watch_outlasts_an_outage_of_the_log(
         assert [*map(int, await asyncio.gather(*changes))] == [1, 1, 1]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("way", usually([connect, connect_async], connect))
+async def test_a_watch_of_a_machine_outlasts_a_slow_and_then_failing_failover(
+    opened, url, monkeypatch, way
+):
+    def refresh(*args, refresh=HostLink.refresh):
+        try:
+            refresh(*args)
+        except ClientError as exc:
+            timeouts.append(exc)
+            raise
+
+    def is_outage(error, is_outage=router.Router.is_outage):
+        if isinstance(error, CommitLogError):
+            monkeypatch.setattr(NodeRunner, "_start_node", start)
+        return is_outage(error)
+
+    async def fail(*_):
+        await until_async(lambda: timeouts)
+        raise CommitLogError("cannot open the log")
+
+    timeouts, start, standby = [], NodeRunner._start_node, opened(Shop, url, way, timeout_s=0.3)
+    with connect(Shop, url).serve():  # on the same computer
+        with suppress(ClientError):
+            standby._opener.begin_serving(standby)()
+        change = await next_change(standby, Shop.read)
+        monkeypatch.setattr(HostLink, "refresh", refresh)
+        monkeypatch.setattr(router.Router, "is_outage", staticmethod(is_outage))
+        monkeypatch.setattr(NodeRunner, "_start_node", fail)
+    with closing(standby._opener):  # or a failure leaves a thread waiting
+        await until_async(lambda: change.done() or hosting(standby).node)
+        assert not change.done()
+
+        opened(Shop, url).execute(Shop.add)
+        assert await change == 1
+
+
 @pytest.mark.parametrize(
     "final",
     [
@@ -125,4 +166,4 @@ def test_a_watch_pauses_after_each_passing_error_and_ends_at_another(opened, mon
         [*connection.watch(b"total")]
 
     assert caught.value is final
-    assert pauses.count(custom_router._WATCH_PAUSE_S) == 2
+    assert pauses.count(router._WATCH_PAUSE_S) == 2

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
@@ -25,7 +25,7 @@ from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.application.failures import InvalidCallError
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import ClientError
+from dengine_sm.errors import ClientError, DEngineError
 
 if TYPE_CHECKING:
     from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
@@ -184,7 +184,10 @@ class Connection(_Base[M], BlockingBase):
         try:
             local = self._local()
             for commit in _commits(local):
-                if watch.is_new(result := local.run(watch.rerun, watch.since_s)):
+                result = None
+                with watch.outlasting_outage():
+                    result = local.run(watch.rerun, watch.since_s)
+                if result is not None and watch.is_new(result):
                     yield self._result(watch.call, result)
                 commit.result()
         except NotLocalError as exc:
@@ -255,7 +258,10 @@ class AsyncConnection(_Base[M], AsyncBase):
         try:
             local = await self._local()
             for commit in _commits(local):
-                if watch.is_new(result := await local.run_async(watch.rerun, None, watch.since_s)):
+                result = None
+                with watch.outlasting_outage():
+                    result = await local.run_async(watch.rerun, None, watch.since_s)
+                if result is not None and watch.is_new(result):
                     yield self._result(watch.call, result)
                 await asyncio.wrap_future(commit)
         except NotLocalError as exc:
@@ -303,10 +309,22 @@ class _Watch(Generic[R]):
         self.call: Query[Any, Any, R] = own_method(Query, call, connection._machine)
         self.query, self._read = self.call.to_bytes(args, kwargs), ReadSet()
         self._last: ApplyResult | None = None
+        self._is_readonly = connection._opener.is_readonly
         self.since_s: float | None = None
         """Only the first result needs a read barrier; the later ones follow the log."""
         self.schema_error: Exception | None = None
         """Why this code cannot read the state, if that has left the query to the host."""
+
+    @contextmanager
+    def outlasting_outage(self) -> Iterator[None]:
+        """After the first result, suppress the error of a node or log that is out of reach."""
+        try:
+            yield
+        except DEngineError as exc:
+            from dengine_sm._connect.router import Router  # it imports the node
+
+            if self._last is None or self._is_readonly or not Router.is_outage(exc):
+                raise
 
     def rerun(self, state: ReadableState) -> ApplyResult:
         if self._last is None or state.has_changed(self._read):
@@ -324,12 +342,17 @@ class _HostWatch:
     def __init__(self, connection: _Base[Any], by: MachineDispatcher, watch: _Watch[Any]) -> None:
         self._dispatcher, self._watch = by, watch
         decode = partial(connection._result, watch.call)
-        self._results = by.router.watch(watch.query, decode, watch.schema_error)
+        self._begin = partial(by.router.watch, watch.query, decode, watch.schema_error)
+        self._results = self._begin()
 
     async def next_change(self) -> ApplyResult:
         while True:
-            if self._watch.is_new(result := await anext(self._results)):
-                return result
+            with self._watch.outlasting_outage():
+                if self._watch.is_new(result := await anext(self._results)):
+                    return result
+                continue
+            await self._dispatcher.router.pause_watch()
+            self._results = self._begin()
 
     def close(self) -> None:
         self._dispatcher.forget(self._results.aclose())
