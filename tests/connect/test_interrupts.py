@@ -32,7 +32,7 @@ class Custom(SimpleStateMachine):
         path.write_bytes(self.data)
     def load(self, path):
         self.data = path.read_bytes()
-        if self.data == b"much" and way != "fill":
+        if kind == "trial" or self.data == b"much" and way != "fill":
             print("loading", flush=True)
             time.sleep(1000)
 
@@ -93,9 +93,10 @@ def test_ctrl_c_ends_the_wait_for_a_log_that_never_answers(python, log, caller):
         peer.close()
 
 
+@pytest.mark.parametrize("kind", usually(["custom", "trial"], "custom"))  # the loader's trial run
 @pytest.mark.parametrize("way", usually(WAYS, "await serve"))
-def test_ctrl_c_ends_the_wait_for_a_load(python, tmp_path, way):
+def test_ctrl_c_ends_the_wait_for_a_load(python, tmp_path, way, kind):
     subprocess.run([*python, "custom", "fill", tmp_path / "data"], check=True)
 
-    with interrupted_afterwards(*python, "custom", way, tmp_path / "data") as process:
+    with interrupted_afterwards(*python, kind, way, tmp_path / "data") as process:
         assert process.stdout.readline() == "loading\n"
