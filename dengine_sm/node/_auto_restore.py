@@ -29,6 +29,8 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
+from contextvars import copy_context
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +40,8 @@ from dengine_sm._backup.reader import despite_expiry
 from dengine_sm._backup.shipper import Shipper
 from dengine_sm._backup.takeover import Takeover, has_backup
 from dengine_sm._backup.targets import open_target
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.library_errors import catchable
+from dengine_sm._base.threads import in_daemon, in_thread
 from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import BackupSection, HistorySection, NodeConfig
 from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, NotRunningError
@@ -98,13 +101,17 @@ async def restore_if_empty(
     if role.check_server is not None:
         await role.check_server()
     restore = _Restore(where, directory, source, source.formats(), schema, try_start, role)
-    restoring = asyncio.ensure_future(in_thread(despite_expiry, restore.attempt))
+    work = partial(copy_context().run, despite_expiry, restore.attempt)
+    restoring = in_daemon(work, "dengine-sm-restore")
     try:
-        return await asyncio.shield(restoring)
+        with catchable():
+            return await asyncio.shield(restoring)
     except asyncio.CancelledError:
         restore.is_cancelled.set()
-        with suppress(Exception):  # the lock must outlast the thread's writes
-            await restoring
+        if restore.may_write.is_set():
+            with suppress(Exception):  # the lock must outlast the thread's writes
+                await restoring
+        restoring.cancel()  # the target may never answer
         raise
     except DEngineError as exc:
         exc.args = (f"{directory.path}: is empty, and its backup cannot be restored: {exc}",)
@@ -126,12 +133,15 @@ class _Restore:
     _silent: set[int] = attrs.Factory(set)
     """Passes from the `Takeover` of one attempt to the next."""
     is_cancelled: threading.Event = attrs.Factory(threading.Event)
+    may_write: threading.Event = attrs.Factory(threading.Event)
 
     def attempt(self) -> bool:
         """Take the backup over; tell whether there is one."""
         with closing(open_target(self._where)) as target:
             if not has_backup(target):
                 return False
+            self.may_write.set()  # first, so that a cancellation is either seen here, or waits
+            self._check_cancelled()
             with self._directory.restoring() as scratch:
                 self._take_over(Takeover(target, scratch, self._check_cancelled, self._silent))
         return True

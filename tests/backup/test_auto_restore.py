@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import attrs
@@ -175,6 +176,26 @@ async def test_require_data_allows_a_restore_but_no_new_service(has_backup):
     else:
         with pytest.raises(DataLossError, match="require_data"):
             await node.start()
+
+
+async def test_a_cancelled_start_does_not_wait_for_a_silent_target(monkeypatch):
+    def answer_late(_):
+        threads.append(threading.current_thread())
+        return answer.wait(30)
+
+    threads, answer = [], threading.Event()
+    monkeypatch.setattr("dengine_sm.node._auto_restore.has_backup", answer_late)
+    start = asyncio.create_task(node_on("a").start())
+    await until_async(lambda: threads)
+
+    start.cancel()
+    await asyncio.wait([start])
+
+    assert start.cancelled() and threads[0].daemon and threads[0].is_alive()
+    files = {*os.listdir("a")}
+    answer.set()
+    threads[0].join()
+    assert {*os.listdir("a")} == files  # it has no lock any more
 
 
 async def test_an_unreachable_target_is_not_taken_for_no_backup(monkeypatch):
