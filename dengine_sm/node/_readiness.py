@@ -50,6 +50,8 @@ async def why_not_ready(core: NodeCore) -> str | None:
         async with asyncio.timeout(PROBE_S), core.outages.guard():
             await wait_ready(core)
     except TimeoutError:
+        if core.applier.applied.index < core.log.last_log_id.index:
+            return "commands wait: the state machine is busy, and has not applied the whole log"
         return "commands are not committed now: the log does not answer"
     except DEngineError as exc:
         return str(exc)

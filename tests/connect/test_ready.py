@@ -1,8 +1,10 @@
 """`ready` in the status of a connection, and of the command line."""
 
+import asyncio
 import inspect
 import shutil
 import subprocess
+import threading
 from contextlib import suppress
 
 import pytest
@@ -61,6 +63,27 @@ async def test_an_old_worker_is_ready_while_its_commands_are_taken(newer, is_rea
         assert first["ready"] is second["ready"] is is_ready
         assert is_ready or "needs the upgrade" in first["problem"]
         assert (await new.status())["ready"]
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+async def test_the_log_is_not_blamed_for_a_slow_command(url):
+    begun, may_end = threading.Event(), threading.Event()
+
+    class Slow(Sum):
+        def apply(self, command):
+            if command == b"wait":
+                begun.set()
+                may_end.wait(60)
+
+    async with connect_async(Slow, url).serve() as service:
+        call = asyncio.create_task(service.execute(b"wait"))
+        await asyncio.to_thread(begun.wait)
+        status = await service.status()
+        may_end.set()
+        await call
+
+    assert "the state machine is busy" in status["problem"]
 
 
 @pytest.mark.slow
