@@ -87,6 +87,13 @@ def sync_path(path: Path) -> None:
 
 def sync_tree(path: Path) -> None:
     """Make a directory durable, with everything in it."""
+    for _ in range(20):
+        with suppress(FileNotFoundError):  # another thread has renamed a file, so find it again
+            return _sync_each(path)
+    return _sync_each(path)
+
+
+def _sync_each(path: Path) -> None:
     for folder, _, names in os.walk(path):
         for file in filter(Path.is_file, (Path(folder, name) for name in names)):
             sync_path(file)  # neither a dangling link nor a pipe can be synced
