@@ -335,7 +335,9 @@ class _ScenarioRun(_EngineRun):
     """Reports the first scenario that an engine fails, with its history."""
 
     def _run(self) -> None:
-        for number, (_, scenario) in enumerate(scenarios(self._survives is not Survives.NOTHING)):
+        for number, (clause, scenario) in enumerate(
+            scenarios(self._survives is not Survives.NOTHING)
+        ):
             self._calls: list[str] = []
             self._engines = []
             try:
@@ -347,7 +349,7 @@ class _ScenarioRun(_EngineRun):
             except Exception as exc:
                 self._report(exc)
                 self.findings[-1] += "\n      ".join(
-                    ["\n    history:", *short_history(self._calls)]
+                    [f"\n    history, which breaks {clause}:", *short_history(self._calls)]
                 )
             self._leave(str(number))
             if self.findings:

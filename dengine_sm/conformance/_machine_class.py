@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,7 +27,7 @@ from dengine_sm.conformance._harness.subject import (
     with_given_examples,
 )
 from dengine_sm.contract import SupportsOperations, Survives
-from dengine_sm.errors import ConfigError
+from dengine_sm.errors import ConfigError, ContractViolationError
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.plugins import GROUP, Backend, find
 
@@ -111,8 +111,10 @@ def check_subject(name: str, options: Mapping[str, Any]) -> None:
     Raises:
         ConfigError, PluginError: the kit cannot test it.
     """
+    if name.endswith(".py") and Path(name).is_file() and not entry_points(group=GROUP, name=name):
+        raise ConfigError(f"{name} is a file: name a class in it, as in {name}:Wallet")
     if not names_a_class(name):
-        backend_source(name, options)
+        _check_as_a_node(functools.partial(backend_source, name, options))
     if machine_tests_of(name):
         if any(given_examples()):
             raise ConfigError(
@@ -120,9 +122,17 @@ def check_subject(name: str, options: Mapping[str, Any]) -> None:
             )
     elif names_a_class(name):
         subject = class_subject(name)
-        check_machine(name, subject.create, subject.survives)
+        _check_as_a_node(functools.partial(check_machine, name, subject.create, subject.survives))
         sample = MachineSource(name, subject.create, subject.survives).sample()
         if subject.workload is None and traits_of(sample).kind is MachineKind.CUSTOM:
             raise ConfigError(f"{name} is a custom state machine: {HOW_TO_GIVE_EXAMPLES}")
     elif any(given_examples()):
         installed_subject(name, options)
+
+
+def _check_as_a_node(check: Callable[..., object]) -> None:
+    try:
+        check()
+    except ContractViolationError:
+        check(is_thorough=True)  # a node lists an engine's symptoms, and this names their cause
+        raise

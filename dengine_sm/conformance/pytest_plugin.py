@@ -211,7 +211,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     section(
         "apply rate in chunks of 100, for information",
         [
-            f"{tests}: {', '.join(map(rate.format_map, rates))}"
+            f"{tests}: {', '.join(map(rate.format_map, rates))}".replace(" at 0 items", "")
             for tests, _, rates in reported("apply_rates")
         ],
         yellow=False,

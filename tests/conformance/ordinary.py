@@ -19,6 +19,7 @@ import pydantic
 from dengine_sm import Rejected, SimpleStateMachine, Survives
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.kv import MemoryEngine
 
 
 class Shelf(SimpleStateMachine):
@@ -105,11 +106,34 @@ class KnowsNoLeapDay(Shelf):
         return today.replace(year=today.year + 1)
 
 
+class AlsoTimesItself(KnowsNoLeapDay):
+    def apply(self, command):
+        self._began_s = time.time()
+        return super().apply(command)
+
+
 class ForgetsAnAttribute(Shelf):
     expected = "SNAP-2", "source .*: def load.*self.orders differs after save and load"
 
     def load(self, path):
         self.counts, _ = json.loads(path.read_text())
+
+
+class LosesACapacity(Shelf):
+    expected = "SNAP-2", "the state of a replica that installed"
+
+    def __init__(self):
+        self.counts, self.orders, self._most = {}, 0, 3
+
+    def put(self, name, count):
+        self.counts = dict([*{**self.counts, name: count}.items()][-self._most :])
+
+    def take(self, name, count):
+        pass
+
+    def load(self, path):
+        super().load(path)
+        self._most = 0
 
 
 class SavesAscii(Shelf):
@@ -205,6 +229,13 @@ class Careless(Shelf):
 
     def query(self, query):
         return b"%d" % (sum(self.counts.values()) // len(self.counts))
+
+
+class DeletesEmptyValues(MemoryEngine):
+    skips_preflight = False
+
+    def write(self, rows):
+        super().write({key: value or None for key, value in rows.items()})
 
 
 class Sale(pydantic.BaseModel, extra="forbid"):

@@ -16,7 +16,7 @@ from support.variants import with_repeats
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._first_pass.search import FirstPass
 from dengine_sm.conformance._fuzz.variations import renamed, varied
-from dengine_sm.conformance._harness.findings import shown_apart, shown_command
+from dengine_sm.conformance._harness.findings import CLAUSES, shown_apart, shown_command
 from dengine_sm.conformance._harness.trial import Trial
 
 REPEATS = ["ListsASet", "RollsDiceForLargeOrders", "SavesByValue"]
@@ -34,6 +34,12 @@ class TestClock(StateMachineTests):
 
 class TestKnown(TestClock):
     pass
+
+class TestSkips(TestClock):
+    @pytest.fixture(autouse=True)
+    def skip(self, request):
+        if "det_2" in request.node.name:
+            pytest.skip()
 
 class TestDurable(StateMachineTests):
     workload = custom.Bank.workload
@@ -56,13 +62,13 @@ def pytest_itemcollected(item):
 
 @pytest.fixture
 def first_pass(tmp_path, fork_server):
-    def search(name, seed=0):
+    def search(name, seed=0, clauses=CLAUSES):
         with closing(
             Trial(ordinary.subject_of(name), "quick", tmp_path, seed, fork_server)
         ) as trial:
             trial.shrinking_s = 600
             with trial.judging(""):
-                if finding := (first := FirstPass(trial)).run():
+                if finding := (first := FirstPass(trial, clauses)).run():
                     trial.keep([finding])
                     trial.clause = finding.clause
             return first
@@ -88,6 +94,12 @@ def test_an_ordinary_mistake_is_found_under_its_clause(name, first_pass):
 
     assert {*re.findall(r"\w+\.py", str(failure.value))} == {"ordinary.py"}
     assert str(failure.value).count("\n") < 30
+
+
+@pytest.mark.slow
+def test_a_clause_that_is_left_out_hides_no_other_mistake(first_pass):
+    with pytest.raises(pytest.fail.Exception, match=r"(?s)^APPLY-5 .*2028-02-29"):
+        first_pass("AlsoTimesItself", clauses={*CLAUSES} - {"DET-2"})
 
 
 @pytest.mark.slow
@@ -161,7 +173,16 @@ def test_in_a_suite_a_known_failure_hides_no_test_and_a_class_declares_for_itsel
     output = run("pytest -v -k 'declared or (start_3 or det_2) and not Durable'", tmp_path).stdout
 
     outcomes = re.findall(r"^test_mine\S+ (\w+)", output, re.M)
-    assert outcomes == ["SKIPPED", "FAILED", "PASSED", "XFAIL", "PASSED"]
+    assert outcomes == [
+        "SKIPPED",
+        "FAILED",
+        "PASSED",
+        "XFAIL",
+        "SKIPPED",
+        "SKIPPED",
+        "ERROR",
+        "PASSED",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -172,6 +193,7 @@ def test_in_a_suite_a_known_failure_hides_no_test_and_a_class_declares_for_itsel
         ("conformance.ordinary:Shelf --command ''", "an empty command"),
         ("conformance.ordinary:Shelve --command 5", "has no attribute 'Shelve'"),
         ("conformance.ordinary:json --command 5", "a custom state machine or an engine"),
+        ("conformance.ordinary:DeletesEmptyValues", "history, which breaks READ-3"),
         ("--log nats --command 5", "only for a custom state machine"),
     ],
 )

@@ -14,7 +14,7 @@ from dengine_sm.conformance._first_pass.diagnosis import TESTS, Diagnosis, short
 from dengine_sm.conformance._first_pass.histories import History
 from dengine_sm.conformance._first_pass.search import FirstPass
 from dengine_sm.conformance._harness.base_trial import clause_of
-from dengine_sm.conformance._harness.findings import CLAUSES, Finding
+from dengine_sm.conformance._harness.findings import CLAUSES, Finding, failure_text
 from dengine_sm.conformance._harness.skips import IS_BROKEN, not_tested
 from dengine_sm.conformance._harness.subject import HOW_TO_GIVE_EXAMPLES
 from dengine_sm.conformance._harness.trial import Trial
@@ -44,7 +44,7 @@ def _variant(item: pytest.Item) -> str:
 
 
 def _must_pass(item: Any) -> bool:
-    is_marked = any(map(item.get_closest_marker, ("xfail", "skip")))
+    is_marked = any(map(item.get_closest_marker, ("xfail", "skip", "skipif")))
     return not is_marked and item.originalname not in getattr(item.cls, "known_failures", ())
 
 
@@ -64,7 +64,15 @@ class Causes:
         self._found: Finding | None = None
         self._reporter = ""
         """The clause whose test reports that finding."""
-        self._is_counted = False
+        self._is_reported = False
+        item.parent.addfinalizer(self._require_report)
+
+    def _require_report(self) -> None:
+        """Fail if a fixture has skipped the test that should have reported a finding."""
+        if self._found and not self._is_reported:
+            text = failure_text(self._found.clause, [self._found], "")
+            advice = "Its test has not run, so no other has; mark that test as skip or xfail."
+            pytest.fail(text.removesuffix("reproduce: ") + advice, pytrace=False)
 
     def _is_expected(self, clause: str) -> bool:
         return clause in self._tests and _must_pass(self._tests[clause])
@@ -94,16 +102,15 @@ class Causes:
             self._qualify_pass(trial, clause)
 
     def _begin(self, trial: Trial, clause: str) -> None:
-        self._first_pass = FirstPass(trial)
+        self._first_pass = FirstPass(trial, {*filter(self._is_expected, self._tests)})
         # The library applies and saves for a `Machine`, whose own code `MachineTests` calls.
         if trial.logs_effects or self._tests.keys().isdisjoint(_IN_FIRST_PASS):
             return
         found = self._first_pass.run()
         trial.clause = clause
-        if found is None:
-            self._is_counted = True
+        if self._first_pass.tally.commands and found is None:
             trial.properties.append(("exercised", self._first_pass.summary()))
-        elif self._is_expected(found.clause):
+        if found is not None:
             self._found, self._reporter = found, found.clause if self._may_hand_over else clause
 
     def _cause(self, trial: Trial, clause: str) -> Finding:
@@ -111,12 +118,12 @@ class Causes:
         finding = next(iter(trial.findings.values()))
         if 0 < len(finding.steps) <= _MOST_STEPS and not (trial.logs_effects or trial.is_key_value):
             history = History([*finding.steps, None])
-            if failed := Diagnosis(trial, history).run([*TESTS]):
-                cause = shortest(trial, history, *failed)
-                finding = cause if self._is_expected(cause.clause) else finding
-        return (
-            finding if self._is_expected(finding.clause) else attrs.evolve(finding, clause=clause)
-        )
+            if failed := Diagnosis(trial, history, CLAUSES).run([*TESTS]):
+                finding = shortest(trial, history, CLAUSES, *failed)
+        if self._is_expected(finding.clause):
+            return finding
+        cause = f", which breaks {finding.clause} in the first place" * bool(finding.clause)
+        return attrs.evolve(finding, what=finding.what + cause, clause=clause)
 
     def _report(self, trial: Trial, finding: Finding) -> None:
         machine = trial.unstarted  # also for the finding's source
@@ -127,6 +134,7 @@ class Causes:
         ):
             what = f"{finding.what}, with the commands of dengine_sm.kv; {HOW_TO_GIVE_EXAMPLES}"
             finding = attrs.evolve(finding, what=what)
+        self._is_reported = True
         trial.findings.clear()
         trial.keep([finding])
         trial.blame(finding.clause, self._tests[finding.clause])
@@ -137,7 +145,9 @@ class Causes:
         if warning := self._first_pass.warnings.get(clause):
             trial.warn(*warning)
         tally = self._first_pass.tally
-        if clause in _NEED_A_STATE and self._is_counted and not tally.accepted:
+        if clause in _NEED_A_STATE and tally.commands and not tally.accepted:
             not_tested("no command was accepted", "give commands that the machine accepts")
+        if clause == "SNAP-2" and len(tally.states) == 1:
+            not_tested("no read has ever changed", "give queries that show the state")
         if clause == "READ-5" and tally.queries and all(tally.queries.values()):
             not_tested("no query was answered", "give queries that show the state")

@@ -7,7 +7,7 @@ clock makes every later comparison fail, and a query that changes the state spoi
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from itertools import groupby, takewhile
 from typing import Any
 
@@ -20,6 +20,7 @@ from dengine_sm.conformance._first_pass.histories import History
 from dengine_sm.conformance._fuzz import divergence, hash_seeds
 from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
 from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.findings import Finding, Steps, differ, shown
 from dengine_sm.conformance._harness.subject import query_reads
 from dengine_sm.conformance._harness.trial import Trial
@@ -27,14 +28,13 @@ from dengine_sm.contract import ApplyResult, Entry
 from dengine_sm.entries import EntryBlock
 
 _PLAIN_TIME = Entry(0, 1, FIRST_TIME_MS, 1, b"")
-_READ_AGAIN = "an answer changes when all reads are made a second time"
 
 
 class Diagnosis:
-    """The tests of one history."""
+    """The tests of one history; only findings under one of `clauses` count."""
 
-    def __init__(self, trial: Trial, history: History) -> None:
-        self._trial, self._history = trial, history
+    def __init__(self, trial: Trial, history: History, clauses: Container[str]) -> None:
+        self._trial, self._history, self._clauses = trial, history, clauses
         self._reads = query_reads(history.queries)
         self.log: list[Entry] = []
         self._chunks: list[EntryBlock] = []
@@ -58,8 +58,11 @@ class Diagnosis:
                 with Case(self._trial) as case:
                     self._trial.clause = TESTS[test]  # a test may change it as it goes
                     test(self, case)
-                for finding in case.findings:
-                    return test, attrs.evolve(finding, clause=finding.clause or self._trial.clause)
+                for finding in case.findings[:1]:
+                    if (clause := finding.clause or self._trial.clause) in self._clauses:
+                        return test, attrs.evolve(finding, clause=clause)
+                    if test is Diagnosis.plain_run:  # the others have nothing to compare with
+                        return None
             return None
         finally:
             self._trial.discard()
@@ -70,7 +73,7 @@ class Diagnosis:
         bystander, driver = case.open(is_noted=False), case.open()
         trial.clause = self._clause_of_reads
         empty = bystander.state(self._reads)
-        case.expect_same(_READ_AGAIN, empty, bystander.state(self._reads))
+        self._read_again(case, bystander, empty)
         if case.findings:
             return
         for entry in self.log:
@@ -90,6 +93,15 @@ class Diagnosis:
             trial.clause = "START-2"
             case.expect_same("another instance gets no command, but shares the state", empty, now)
 
+    def _read_again(self, case: Case, driver: Driver, state: dict[str, Any]) -> None:
+        case.history.append(f"twice: {self._names(driver)}")
+        case.expect_same("a second read gives another answer", state, driver.state(self._reads))
+        case.history.pop()
+
+    def _names(self, driver: Driver) -> str:
+        names = ", ".join({**driver.reads, **self._reads})
+        return names.replace("handle_query(", "query(") if driver.has_four_methods else names
+
     @property
     def _clause_of_reads(self) -> str:
         return "READ-5" if self._trial.workload.queries else "READ-1"
@@ -108,7 +120,7 @@ class Diagnosis:
         state = driver.state(self._reads)
         if not case.findings:
             self._trial.clause = self._clause_of_reads
-            case.expect_same(_READ_AGAIN, state, driver.state(self._reads))
+            self._read_again(case, driver, state)
         if not case.findings:
             self._trial.clause = "DET-1"
             case.expect_same(f"the state {where}", self._state, state)
@@ -116,7 +128,7 @@ class Diagnosis:
     def with_reads(self, case: Case) -> None:
         """Reads between the entries change nothing, and neither does a rejected command."""
         self._trial.clause, driver = self._clause_of_reads, case.open()
-        case.history.append("another run also makes all reads before each entry")
+        case.history.append(f"another run also reads before each entry: {self._names(driver)}")
         self.states, results = [driver.state()], []
         for entry in self.log:
             results += driver.apply(EntryBlock.of([entry]))
@@ -195,7 +207,9 @@ def reason_of(result: ApplyResult) -> str:
     return shown(repr(result.value.decode(errors="replace"))) if result.value else "no reason given"
 
 
-def shortest(trial: Trial, history: History, test: _Test, finding: Finding) -> Finding:
+def shortest(
+    trial: Trial, history: History, clauses: Container[str], test: _Test, finding: Finding
+) -> Finding:
     """Return a finding again, with as few steps as the time allows."""
     end_s = time.monotonic() + trial.shrinking_s
     tests = [Diagnosis.plain_run] * (test in _NEED_PLAIN_RUN) + [test]
@@ -204,7 +218,7 @@ def shortest(trial: Trial, history: History, test: _Test, finding: Finding) -> F
         nonlocal finding
         if time.monotonic() >= end_s:
             return False
-        found = Diagnosis(trial, attrs.evolve(history, steps=steps)).run(tests)
+        found = Diagnosis(trial, attrs.evolve(history, steps=steps), clauses).run(tests)
         if found is None or (found[0], found[1].clause) != (test, finding.clause):
             return False
         finding = found[1]
@@ -218,9 +232,11 @@ def shortest(trial: Trial, history: History, test: _Test, finding: Finding) -> F
     steps = divergence.shortened(steps, fails)
     # In the longer history, an earlier test may have been left out, or have passed by chance.
     history = attrs.evolve(history, steps=steps)
-    if earlier := Diagnosis(trial, history).run([*takewhile(lambda one: one is not test, TESTS)]):
-        return shortest(trial, history, *earlier)
+    if earlier := Diagnosis(trial, history, clauses).run(
+        [*takewhile(lambda one: one is not test, TESTS)]
+    ):
+        return shortest(trial, history, clauses, *earlier)
     if test is Diagnosis.with_reloads:
         blamed = divergence.blame(trial, steps, query_reads(history.queries))
-        return blamed if blamed and blamed.clause else finding
+        return blamed if blamed and blamed.clause in clauses else finding
     return finding

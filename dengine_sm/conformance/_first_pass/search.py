@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -20,7 +20,7 @@ from dengine_sm.conformance._first_pass.diagnosis import (
 from dengine_sm.conformance._first_pass.histories import Histories, History
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
-from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown
+from dengine_sm.conformance._harness.findings import CLAUSES, Finding, describe_error, differ, shown
 from dengine_sm.conformance._harness.replicas import lost_attributes
 from dengine_sm.conformance._harness.subject import query_reads
 from dengine_sm.conformance._harness.tally import Tally
@@ -33,10 +33,10 @@ _MOST_LISTED = 3
 
 
 class FirstPass:
-    """One search, which ends at its first finding."""
+    """One search, which ends at its first finding under one of `clauses`."""
 
-    def __init__(self, trial: Trial) -> None:
-        self._trial, self.tally = trial, Tally()
+    def __init__(self, trial: Trial, clauses: Container[str] = CLAUSES) -> None:
+        self._trial, self._clauses, self.tally = trial, clauses, Tally()
         self.warnings: dict[str, tuple[str, str]] = {}
         """The arguments of `Trial.warn`, by clause."""
 
@@ -44,7 +44,8 @@ class FirstPass:
         """Return the first mistake, with its clause."""
         trial = self._trial
         if clause := run_scenarios(trial):
-            return attrs.evolve(trial.findings.popitem()[1], clause=clause)
+            finding = attrs.evolve(trial.findings.popitem()[1], clause=clause)
+            return finding if clause in self._clauses else None  # the machine would only repeat it
         histories = Histories(trial, self.tally)
         if found := next(filter(None, map(self._test, histories.of_workload())), None):
             return found
@@ -52,24 +53,26 @@ class FirstPass:
             return None
         if found := next(filter(None, map(self._test, histories.with_many_items())), None):
             return found
-        if self.tally.accepted and len(self.tally.states) == 1:
-            self.warnings["DET-1"] = "no read has ever changed", "give queries that show the state"
         history = History(histories.malformed())
-        failed = Diagnosis(trial, history).run([Diagnosis.plain_run])
-        return failed and shortest(trial, History(failed[1].steps or history.steps), *failed)
+        failed = Diagnosis(trial, history, self._clauses).run([Diagnosis.plain_run])
+        return failed and shortest(
+            trial, History(failed[1].steps or history.steps), self._clauses, *failed
+        )
 
     def _test(self, history: History) -> Finding | None:
-        diagnosis = Diagnosis(self._trial, history)
+        diagnosis = Diagnosis(self._trial, history, self._clauses)
         tests = [one for one in TESTS if history.uses_processes or one not in IN_PROCESSES]
         if failed := diagnosis.run(tests):
             earlier = [one for one in [*TESTS][: [*TESTS].index(failed[0])] if one not in tests]
-            return shortest(self._trial, history, *(diagnosis.run(earlier) or failed))
-        for entry, result in zip(diagnosis.log, diagnosis.results, strict=True):
+            return shortest(
+                self._trial, history, self._clauses, *(diagnosis.run(earlier) or failed)
+            )
+        for entry, result in zip(diagnosis.log, diagnosis.results, strict=False):
             if entry.data:
                 self.tally.count(entry.data, None if result.succeeded else reason_of(result))
         self.tally.states.update(hash(repr(state)) for state in diagnosis.states)
         self.tally.snapshots += history.steps.count(None)
-        if not self._trial.is_key_value:
+        if diagnosis.states and not self._trial.is_key_value:
             self._look_for_doubts(diagnosis)
         return None
 

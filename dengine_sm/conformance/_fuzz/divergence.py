@@ -82,6 +82,8 @@ def replay(
         replicas = Replicas(case, reads)
         for at, step in enumerate(steps):
             if step is None:
+                if replicas.others:  # a replica that has diverged would be replaced unseen
+                    replicas.compare()
                 replicas.renew()
             else:
                 index += 1

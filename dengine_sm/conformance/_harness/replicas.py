@@ -92,6 +92,7 @@ class Replicas:
             case.close(self.others[_INSTALLED])
         snapshot = case.snapshot(self.steady)
         self.others[_INSTALLED] = installed = case.open(name="another machine")
+        installed.note("all reads, on its empty state")
         installed.state()  # a cache of these answers must not outlast the install
         installed.install(*snapshot)
         if lost := lost_attributes(self.steady, installed):

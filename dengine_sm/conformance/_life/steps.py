@@ -26,7 +26,7 @@ _EVENTS |= {"defragment": 1, "rename": 1, "copy": 1, "lose_state": 1}
 _WAITS_MS = (10, 1000, 61_000, 3_600_000, 1 << 32)
 _MOST_KEYS = 200
 _MOST_KEY_BYTES = 100_000
-_MOST_SHOWN = 4
+_IN_A_LINE = 8
 _SIZES = (300, 5000, 70_000, 140_000, 1_100_000)
 
 START = Action("a node starts in a new process", Host.start)
@@ -103,8 +103,8 @@ class Script:
             some = commands[:: -(1 + len(commands) // _MOST_KEYS)]
             self._keys |= {key: None for key in keys_in(some) if len(key) < _MOST_KEY_BYTES}
         if not words:
-            more = [f"{len(commands) - _MOST_SHOWN} more"] if commands[_MOST_SHOWN:] else []
-            words = ", ".join([*map(self._trial.describe, commands[:_MOST_SHOWN]), *more])
+            lines = (commands[at : at + _IN_A_LINE] for at in range(0, len(commands), _IN_A_LINE))
+            words = ",\n  ".join(", ".join(map(self._trial.describe, line)) for line in lines)
         chunks = (commands[at : at + size] for at in range(0, len(commands), size))
         return Action(f"the node commits {words}", Host.propose, (*chunks,))
 

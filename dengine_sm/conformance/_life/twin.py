@@ -20,13 +20,16 @@ from dengine_sm.conformance._life.history import Note, Step, shortest_failure
 from dengine_sm.conformance._life.node import Action, Host, Report, perform, source_of
 from dengine_sm.conformance._life.steps import Script, histories
 from dengine_sm.contract import ApplyResult, LogId, SupportsAnswerLimit
+from dengine_sm.errors import SnapshotError
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
 
 
 def live_beside_a_twin(trial: Trial) -> None:
     """Run histories up to the first that fails, and keep its shortest form."""
     for history in histories(trial):
-        trial.keep(shortest_failure(partial(_live, trial), history, 3 * trial.shrinking_s))
+        for one in shortest_failure(partial(_live, trial), history, 3 * trial.shrinking_s):
+            is_of_snapshot = one.observed.startswith(SnapshotError.__name__)
+            trial.keep([attrs.evolve(one, clause="SNAP-2") if is_of_snapshot else one])
         if trial.findings:
             return
 
@@ -41,8 +44,8 @@ def _live(trial: Trial, history: Sequence[Step], note: Note) -> None:
             process = trial.spawn(perform, str(root), twins.last.index, twins.times, part)
             try:
                 for action in part:
-                    if action.words:
-                        note(action.words)
+                    for line in action.words.splitlines():
+                        note(line)
                     twins.follow(report := next(process))
                     if action.method is Host.look:
                         twins.compare(report, action.args[0])
