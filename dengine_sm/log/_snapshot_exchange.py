@@ -70,12 +70,12 @@ class SnapshotExchange:
         if len(others := comparable(checksum, mark.told)) == 1 or others.count(checksum) > 1:
             await self._keeper.repeat(position := mark.position, metadata.format)
             uploaded = await client.with_room(
-                partial(client.manifest.upload, metadata, directory, position)
+                partial(client.manifest.upload, metadata, directory, position), is_upload=True
             )
             # A node that begins at this snapshot reads no earlier record.
             if (retention := follower.decoder.retention).set_ns:
                 await self._appender.store("state", pack_retention(own, retention))
-            await client.with_room(partial(client.manifest.commit, uploaded))
+            await client.with_room(partial(client.manifest.commit, uploaded), is_upload=True)
 
     async def age_s(self) -> float:
         """Return the elapsed time since the newest snapshot, even if its upload has not ended."""

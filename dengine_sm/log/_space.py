@@ -2,8 +2,8 @@
 
 History is usually deleted after a new snapshot. A full store has no room for one, and may not even
 take a lower retention or a shorter manifest. So this deletes first, and needs no write. It keeps
-the two newest published snapshots, and the log after the older one; `StoreFullError` has the one
-exception.
+the retained history, the two newest published snapshots, and the log after the older one;
+`StoreFullError.is_of_records` is the one exception.
 """
 
 from __future__ import annotations
@@ -111,46 +111,69 @@ class StoreSpace:
             self._follower.published = await self._client.manifest.forget_deleted()
         self._may_list_deleted = self.used_ratio >= 1
 
-    async def free(self, refusal: StoreFullError | None = None) -> bool:
-        """Delete what is not retained; tell whether that may have made room."""
+    async def free(self, refusal: StoreFullError | None = None, is_upload: bool = False) -> bool:
+        """Delete what may go; tell whether that may have made room."""
+        is_for_record = refusal is not None and refusal.is_of_records and not is_upload
         self._is_refused |= refusal is not None
         freed_to = self._freed_to
         async with self._freeing:
             if self._freed_to == freed_to:  # else another call has just made room
                 with suppress(PurgedError):  # another node has
-                    await self._free(is_for_record=bool(refusal and refusal.is_of_records))
+                    await self._free(refusal if is_for_record else None)
         return self._freed_to > freed_to
 
-    async def _free(self, *, is_for_record: bool) -> None:
-        manifest = self._client.manifest
-        if not (published := await manifest.published()):
-            self._stuck_at = [] if is_for_record else None
+    async def _free(self, of_record: StoreFullError | None) -> None:
+        if not (published := await self._client.manifest.published()):
+            self._stuck_at = [] if of_record else None
             return
-        if (wanted := await self._wanted(newest := published[0])) is None:
+        newest = published[0]
+        if self.is_opening and not self._is_own(newest.metadata.format):
             return
-        count_of = partial(published_count, *wanted[:3])
-        count = count_of(times_ms := [one.position.time_ms for one in published])
-        if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
-            await manifest.delete_before(published[count - 1])
-            self._follower.published, self._may_list_deleted = published[:count], True
-            self._freed_to = published[count - 1].position.sequence
-            if count < len(published):
-                text = "%s: the history before position %d is not retained, and was deleted"
-                logger.info(text, self._client.store.name, published[count - 1].position.index)
-        elif is_for_record:
-            retains_none = wanted.limits == HistorySection() and not wanted.is_purge
-            if retains_none and newest.position.sequence > self._freed_to:
-                await self._client.trim(newest)  # the store may have no room for a snapshot's mark
-                self._freed_to = newest.position.sequence
-            elif count_of([time.time_ns() // 10**6, *times_ms]) == LEAST:
-                self._follower.published, self._stuck_at = published, [newest]
+        may_drop = would_snapshot_help = of_record is not None and not of_record.keeps_history
+        if (wanted := await self._wanted(newest)) is not None:
+            count_of = partial(published_count, *wanted[:3])
+            count = count_of(times_ms := [one.position.time_ms for one in published])
+            if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
+                await self._keep_only(published[:count])
+                if count < len(published):
+                    text = "%s: the history before position %d is not retained, and was deleted"
+                    logger.info(text, self._client.store.name, published[count - 1].position.index)
+                return
+            may_drop |= wanted.limits == HistorySection() and not wanted.is_purge
+            would_snapshot_help |= count_of([time.time_ns() // 10**6, *times_ms]) == LEAST
+        if of_record and may_drop and newest.position.sequence > self._freed_to:
+            is_retained = wanted is None or wanted.limits != HistorySection()
+            await self._drop_oldest(published, is_retained=is_retained)
+        elif of_record and would_snapshot_help:
+            self._follower.published, self._stuck_at = published, [newest]
+
+    async def _keep_only(self, kept: list[Published]) -> None:
+        await self._client.manifest.delete_before(kept[-1])
+        self._follower.published, self._may_list_deleted = kept, True
+        self._freed_to = kept[-1].position.sequence
+
+    async def _drop_oldest(self, published: list[Published], *, is_retained: bool) -> None:
+        """Delete the records up to the next snapshot, even if that is the newest."""
+        kept = [one for one in published if one.position.sequence > self._freed_to]
+        oldest = kept[-1]
+        if len(kept) >= LEAST:
+            await self._keep_only(kept)
+        else:  # the store may have no room for another snapshot's mark
+            await self._client.trim(oldest)
+            self._freed_to = oldest.position.sequence
+        # Records precede the oldest listed snapshot only if that is the log's first.
+        if is_retained and (kept != published or oldest.metadata.last_included == oldest.origin):
+            logger.warning(
+                "%s is full, so the retained history before position %d was dropped to make room "
+                "for commands. To keep more, raise the log's max_bytes",
+                self._client.store.name,
+                oldest.position.index,
+            )
 
     async def _wanted(self, newest: Published) -> Wanted | None:
         """Return what to keep; None if this node cannot know, as when it lags."""
         follower = self._follower
         if self.is_opening:
-            if not self._is_own(newest.metadata.format):
-                return None
             stored = await self._read_retention(Place(newest.position.sequence))
         elif follower.has_caught_up and follower.decoder.position.index >= newest.position.index:
             stored = follower.decoder.retention
@@ -202,7 +225,13 @@ def _ratio(space: Space | None) -> float:
 def _warning(space: Space | None) -> str:
     if space is None or _ratio(space) < _WARNING_RATIO:
         return ""
+    outcome = f"refuses commands. Raise that limit. {REMEDY}"
+    if space.drops_history:
+        outcome = (
+            "drops its oldest history, even if that is retained. Raise that limit, or restart the "
+            "service with a lower max_bytes in its history setting"
+        )
     return (
         f"the store is {_ratio(space):.0%} full, with {space.used_bytes} of {space.limit_bytes} "
-        f"bytes ({space.setting}), and a full one refuses commands. Raise that limit. {REMEDY}"
+        f"bytes ({space.setting}), and a full one {outcome}"
     )

@@ -36,7 +36,7 @@ REMEDY = (
 class StoreClient:
     """The store, and the state that all parts of a `SharedLog` use; `begin` completes it."""
 
-    make_room: Callable[[StoreFullError], Awaitable[bool]]
+    make_room: Callable[[StoreFullError, bool], Awaitable[bool]]
     """`StoreSpace.free`; the log sets it."""
 
     def __init__(self, directory: Path, timeout_s: float, loss_error: type[DataLossError]) -> None:
@@ -68,16 +68,16 @@ class StoreClient:
         except DataLossError as exc:
             raise self.lost(exc) from exc
 
-    async def with_room(self, write: Callable[[], Awaitable[T]]) -> T:
+    async def with_room(self, write: Callable[[], Awaitable[T]], *, is_upload: bool = False) -> T:
         """Repeat a write that a full store refuses, as long as something can be deleted."""
         while True:
             try:
                 return await write()
             except StoreFullError as exc:
-                await self._make_room_or_raise(exc)
+                await self._make_room_or_raise(exc, is_upload)
 
-    async def _make_room_or_raise(self, refusal: StoreFullError) -> None:
-        if not await self.make_room(refusal):
+    async def _make_room_or_raise(self, refusal: StoreFullError, is_upload: bool = False) -> None:
+        if not await self.make_room(refusal, is_upload):
             if REMEDY not in str(refusal):
                 refusal.args = (f"{refusal}. {REMEDY}",)
             raise refusal

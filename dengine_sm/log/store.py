@@ -61,7 +61,7 @@ class StoreUnavailableError(CommitLogError):
 
 
 class StoreFullError(CommitLogError):
-    """The store is full, and stored nothing; the log deletes what is not retained, and retries.
+    """The store is full, and stored nothing; the log deletes history, and retries.
 
     Reads, `trim` and `trim_blobs` have to work on a full store.
     """
@@ -69,9 +69,12 @@ class StoreFullError(CommitLogError):
     is_of_records = True
     """Whether the records have reached `max_bytes`, so that `trim` makes room at once.
 
-    A log without a retention then trims up to its newest snapshot, if less does not help.
-    A subclass for another limit sets this to False.
+    For a refused record, the log then drops the oldest history, even if it is retained, and at
+    most up to the newest snapshot. A subclass for another limit sets this to False; the log then
+    deletes only what is not retained.
     """
+    keeps_history = False
+    """Whether a log with a retention refuses commands instead, also at `max_bytes`."""
 
 
 class MissingLogError(CommitLogError):
@@ -284,6 +287,8 @@ class Space(NamedTuple):
     limit_bytes: int
     setting: str
     """Names the limit for the operator, such as `max_bytes of the stream 'orders'`."""
+    drops_history: bool = False
+    """For the warning: whether this limit drops retained history; see `StoreFullError`."""
 
 
 class SupportsSpace(Protocol):

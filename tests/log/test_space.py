@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 
 import pytest
 from conformance.stores import Unsynced
@@ -21,6 +22,11 @@ from dengine_sm.node._role import Role
 
 MONTH, LOWER = HistorySection("30d"), HistorySection("30d", 1)
 ALL = [5, 4, 3, 2, 1]
+repeat = partial(pytest.param, marks=pytest.mark.exhaustive)
+
+
+class KeepingError(StoreFullError):
+    keeps_history = True
 
 
 class Limited(Unsynced):
@@ -30,7 +36,7 @@ class Limited(Unsynced):
 
     def __getattribute__(self, name):
         async def refuse(*_):
-            raise StoreFullError("no room")
+            raise KeepingError("no room")
 
         is_write = name in ("append", "write_blob", "swap_manifest", "announce")
         return refuse if is_write and self.percent >= 100 else super().__getattribute__(name)
@@ -78,7 +84,9 @@ async def test_a_node_warns_once_and_never_drops_retained_history(start, caplog)
     node = await with_snapshots(await start("a", history=MONTH))
     for Limited.percent in 69, 70, 90:
         await until_async(
-            lambda: core_of(node).snapshotter.space.measured == (Limited.percent, 100, "the plan")
+            lambda: (
+                core_of(node).snapshotter.space.measured == Space(Limited.percent, 100, "the plan")
+            )
         )
         assert ("warning" in await node.describe_log()) == (Limited.percent >= 70)
     Limited.percent = 100
@@ -89,11 +97,44 @@ async def test_a_node_warns_once_and_never_drops_retained_history(start, caplog)
     assert (await whole(node), caplog.text.count("% full")) == (ALL, 1)
 
 
+@pytest.mark.parametrize(("fitting", "lags"), [(3, True), repeat(4, False), repeat(1, False)])
+async def test_full_records_drop_no_more_of_the_oldest_history_than_needed(
+    start, caplog, fitting, lags
+):
+    async def append(*arguments):
+        if len(await whole(node)) > fitting:
+            raise StoreFullError("no room")
+        return await Limited.append(log.store, *arguments)
+
+    node = await with_snapshots(await start("a", history=MONTH))
+    log = core_of(node).log
+    log.store.append, log._follower.has_caught_up = append, not lags
+
+    await node.propose(b"add 1")
+
+    assert (await whole(node), await node.query_bytes(b"total")) == (ALL[:fitting], b"6")
+    assert f"is full, so the retained history before position {ALL[fitting - 1]} " in caplog.text
+
+
+@pytest.mark.parametrize("history", [MONTH, repeat(HistorySection())])
+async def test_a_refused_snapshot_drops_no_records(start, history):
+    async def write_blob(_):
+        raise StoreFullError("no room")
+
+    node = await with_snapshots(await start("a", history=history), 2)
+    core_of(node).log.store.write_blob = write_blob
+
+    with pytest.raises(DEngineError, match="no room"):
+        await with_snapshots(node, 1)
+
+    assert await whole(node) == [2, 1]
+
+
 @pytest.mark.parametrize(
     ("stores", "starter", "expected"),
     [
-        (False, {"history": LOWER}, [5, 4]),
-        (False, {"history": LOWER, "machine": Hundreds}, [5, 4]),
+        repeat(False, {"history": LOWER}, [5, 4]),
+        repeat(False, {"history": LOWER, "machine": Hundreds}, [5, 4]),
         (False, {"history": HistorySection(0, 1000), "snapshot": SnapshotSection(1)}, [5, 4]),
         (False, {"history": HistorySection(0, "200MiB")}, [5, 4, 3]),
         (False, {"history": LOWER, "machine": wallet(1)}, ALL),

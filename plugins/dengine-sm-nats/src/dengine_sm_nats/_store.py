@@ -35,7 +35,6 @@ from dengine_sm.log.store import (
     Place,
     Record,
     Space,
-    StoreFullError,
     StoreUnavailableError,
 )
 from dengine_sm_nats._formats import CREATED_KEY, SNAPSHOTS, identity_of
@@ -179,7 +178,7 @@ class NatsStore:
         if self._room_bytes + reserve_bytes <= 0:
             await self._info()
             if self._room_bytes + reserve_bytes <= 0:
-                raise StoreFullError(
+                raise self.servers.full_error(
                     f"{self.name} is full, with {self.max_bytes} bytes; unless the next snapshot "
                     "makes room, raise its max_bytes"
                 )
@@ -384,6 +383,7 @@ class NatsStore:
             Space(one.state.bytes, one.config.max_bytes or 0, f"max_bytes of {one.config.name!r}")
             for one in streams
         ]
+        spaces[0] = spaces[0]._replace(drops_history=not self._options.keep_history)
         with suppress(*FAILURES):  # the user may lack the permission
             account = json.loads((await self.servers.client.request("$JS.API.INFO", b"", 1)).data)
             tier = account.get("tiers", {}).get(f"R{self._options.replicas}", account)

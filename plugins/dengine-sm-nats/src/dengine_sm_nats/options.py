@@ -81,7 +81,7 @@ class NatsLogOptions:
     replicas: int = attrs.field(default=3, validator=attrs.validators.in_((1, 3, 5)))
     """Servers that hold the stream; 1 is for development, and promises nothing."""
     max_bytes: int = attrs.field(default=8 << 30, validator=attrs.validators.ge(1 << 20))
-    """Size of a new stream; commands are refused when it is nearly full."""
+    """Size of a new stream; its oldest history is dropped when it is nearly full."""
     user: str | None = None
     """User name at the servers."""
     password: str | None = attrs.field(default=None, repr=False)
@@ -98,6 +98,8 @@ class NatsLogOptions:
     """Seconds of trying until servers count as silent; an election takes up to 10."""
     token: str | None = attrs.field(default=None, repr=False)
     """Authentication token, in place of user and password."""
+    keep_history: bool = False
+    """Refuse commands when the stream is nearly full, instead of dropping retained history."""
 
     @token.validator
     def _check_token(self, _: Any, token: str | None) -> None:
@@ -110,5 +112,5 @@ class NatsLogOptions:
 
     def __setstate__(self, state: dict[str, object]) -> None:
         """Load a pickle, which may be of a release with fewer options."""
-        for name, value in {"token": None, **state}.items():
+        for name, value in {"token": None, "keep_history": False, **state}.items():
             object.__setattr__(self, name, value)
