@@ -174,7 +174,7 @@ class HistorySection:
 
     The node always keeps two snapshots, and without either limit only those. It deletes history
     when it takes a snapshot, so the history may reach back further than a limit. In a cluster,
-    `max_bytes` is an estimate; keep it below half of the store's limit. At a log's own
+    `max_bytes` is an estimate; keep it below a third of the store's limit. At a log's own
     `max_bytes`, as on NATS, the oldest history is dropped by default; other limits refuse commands.
 
     `run` and `Node` follow only their configuration. Under `connect`, a section with both limits at

@@ -29,7 +29,7 @@ ANSWER_S = 2.0
 """For announcing and describing, which are not repeated."""
 REMEDY = (
     "If history takes the space, restart the service with a lower max_bytes in its history "
-    "setting, or erase all history with 'dengine-sm purge'"
+    "setting (under connect, call serve() first), or erase all history with 'dengine-sm purge'"
 )
 
 
