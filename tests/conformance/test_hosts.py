@@ -381,7 +381,11 @@ def install(directory, more):
 def test_a_new_target_is_the_one_that_is_tested_here(tmp_path):
     cli("new", "sqlar", "--backup", "--directory", tmp_path)
 
-    assert (tmp_path / "dengine_sm_sqlar.py").read_text().endswith(PLUGIN)
+    assert (
+        (tmp_path / "dengine_sm_sqlar.py")
+        .read_text()
+        .endswith(PLUGIN.replace("SqliteTarget", "SqlarTarget"))
+    )
 
 
 @pytest.mark.slow
