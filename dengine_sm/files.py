@@ -89,14 +89,17 @@ def sync_tree(path: Path) -> None:
     """Make a directory durable, with everything in it."""
     for _ in range(20):
         with suppress(FileNotFoundError):  # another thread has renamed a file, so find it again
-            return _sync_each(path)
-    return _sync_each(path)
+            return _sync_each(path, notices_renames=True)
+    return _sync_each(path, notices_renames=False)
 
 
-def _sync_each(path: Path) -> None:
+def _sync_each(path: Path, *, notices_renames: bool) -> None:
     for folder, _, names in os.walk(path):
-        for file in filter(Path.is_file, (Path(folder, name) for name in names)):
-            sync_path(file)  # neither a dangling link nor a pipe can be synced
+        for file in (Path(folder, name) for name in names):
+            if file.is_file():  # neither a dangling link nor a pipe can be synced
+                sync_path(file)
+            elif notices_renames:
+                file.lstat()
         sync_path(Path(folder))
 
 

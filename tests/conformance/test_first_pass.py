@@ -19,11 +19,13 @@ from dengine_sm.conformance._fuzz.variations import renamed, varied
 from dengine_sm.conformance._harness.findings import CLAUSES, shown_apart, shown_command
 from dengine_sm.conformance._harness.trial import Trial
 
-REPEATS = ["ListsASet", "RollsDiceForLargeOrders", "SavesByValue"]
+REPEATS = ["ListsASet", "RollsDiceForLargeOrders", "SavesByValue", "LosesACapacity"]
 SUITE = """
 import pytest
 from conformance import custom, ordinary
 from dengine_sm.conformance import StateMachineTests
+
+pytestmark = pytest.mark.skipif(False, reason="on another platform")
 
 class TestClock(StateMachineTests):
     workload = ordinary.subject_of("Shelf").workload

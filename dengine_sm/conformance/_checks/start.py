@@ -7,7 +7,6 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -63,11 +62,19 @@ class StartChecks(HoldingFixtures):
             directory = trial.directory() / "state"
             directory.mkdir()
             held: list[Counter[str]] = []
+            refusal = ""
             for call, expected, observed in trial.spawn(_live, directory, case.chunks):
                 if call == "held":
                     held.append(observed)
+                elif call == "refused":
+                    refusal = observed
                 else:
                     case.expect(call, expected, observed)
+            if refusal:
+                trial.warn(
+                    f"if its directory cannot be opened, start raises {refusal}",
+                    "raise StorageError, as dengine_sm.files.storage_errors does",
+                )
             early, middle, end = (held[at] for at in (9, 24, 49))
             for kind in end:
                 # A pool that fills up is no leak: that grows in both halves.
@@ -105,7 +112,7 @@ def _live(
     machine, reader = driver.machine, ThreadPoolExecutor(1)
     for number in range(_ROUNDS):
         if number % 5 == 0:
-            _fail_to_start(driver, directory)
+            yield "refused", None, _fail_to_start(driver, directory)
         driver.start()
         applied = driver.last_applied()
         chunk = next((one for one in chunks if one[0].index == applied.index + 1), None)
@@ -123,15 +130,19 @@ def _live(
         yield "held", None, _held(directory.parent)
 
 
-def _fail_to_start(driver: Any, directory: Path) -> None:
-    """Start while the directory is a file, which fails unless the machine needs none."""
+def _fail_to_start(driver: Any, directory: Path) -> str:
+    """Start while the directory is a file; return the error, unless it is a `StorageError`."""
     aside = directory.rename(directory.with_name("aside"))
     directory.touch()
-    with suppress(StorageError):
+    error = ""
+    try:
         driver.start()
+    except Exception as exc:
+        error = "" if isinstance(exc, StorageError) else describe_error(exc)
     driver.stop()
     directory.unlink()
     aside.rename(directory)
+    return error
 
 
 def _held(temporary: Path) -> Counter[str]:

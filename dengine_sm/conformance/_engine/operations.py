@@ -10,6 +10,8 @@ from contextlib import closing, suppress
 from functools import partial
 from random import Random
 
+import attrs
+
 from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._harness.findings import require
@@ -35,6 +37,7 @@ _MARKERS = (
     *(b"\x1f\x8b\x08", b"\x78\x9c", b"\x28\xb5\x2f\xfd", b"\x80\x04", b"\\x00"),
 )
 """Values that look like nothing, a number, a tombstone or compressed data."""
+_TORN = "a view during a large write"
 _READERS = 32
 """The most threads in the default executor of a node's event loop."""
 
@@ -52,6 +55,8 @@ def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) ->
     """Call a function with an open, empty engine, unless there is none or the check has failed."""
     if trial.has_engine and not trial.findings:
         _fails(trial, partial(run, trial), list)
+        if _TORN in trial.findings:
+            trial.findings[_TORN] = attrs.evolve(trial.findings[_TORN], clause="READ-1")
 
 
 def _fails(trial: Trial, run: Scenario, shorten: Callable[[list[str]], list[str]]) -> bool:
@@ -154,7 +159,7 @@ def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
                 is_whole = [*map(view.get, ends)] in whole
             if not is_whole:
                 observed = f"a part{defined_at(engine.engine, 'write')}"
-                raise MismatchError("a view during a large write", "all or none", observed)
+                raise MismatchError(_TORN, "all or none", observed)
 
     with in_threads(watch):
         engine.write(rows)

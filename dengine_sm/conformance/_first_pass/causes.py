@@ -44,7 +44,11 @@ def _variant(item: pytest.Item) -> str:
 
 
 def _must_pass(item: Any) -> bool:
-    is_marked = any(map(item.get_closest_marker, ("xfail", "skip", "skipif")))
+    is_marked = item.get_closest_marker("skip") or any(
+        any(mark.args or [mark.kwargs.get("condition", True)])
+        for name in ("xfail", "skipif")
+        for mark in item.iter_markers(name)
+    )
     return not is_marked and item.originalname not in getattr(item.cls, "known_failures", ())
 
 
@@ -64,14 +68,15 @@ class Causes:
         self._found: Finding | None = None
         self._reporter = ""
         """The clause whose test reports that finding."""
-        self._is_reported = False
+        self._is_reported, self._session = False, item.session
         item.parent.addfinalizer(self._require_report)
 
     def _require_report(self) -> None:
         """Fail if a fixture has skipped the test that should have reported a finding."""
-        if self._found and not self._is_reported:
+        if self._found and not (self._is_reported or self._session.shouldfail):
             text = failure_text(self._found.clause, [self._found], "")
-            advice = "Its test has not run, so no other has; mark that test as skip or xfail."
+            name = self._tests[self._reporter].name
+            advice = f"{name} has not run, so no other test has; mark it as skip or xfail."
             pytest.fail(text.removesuffix("reproduce: ") + advice, pytrace=False)
 
     def _is_expected(self, clause: str) -> bool:

@@ -60,7 +60,8 @@ class Histories:
         """Yield the accepted examples with a dozen other values in place of each of theirs.
 
         The other fields stay, so different keys get equal values. Each example runs for all values
-        before the next one, which may delete the items.
+        before the next one, which may delete the items. The last history only repeats
+        examples after a reload, to exceed a capacity.
         """
         accepted = [one for one, reason in self._tally.commands.items() if reason is None]
         examples = ([one for one in self._examples if one in accepted] or accepted)[:12]
@@ -75,6 +76,10 @@ class Histories:
             asked = {renamed(one, old, new): None for one in queries[:4] for new in names[:5]}
             steps += self._entries(examples, FIRST_TIME_MS)
             yield History(steps, [*asked], uses_processes=True)
+        steps = self._steps(examples)
+        for one in examples[:2]:
+            steps += [*self._entries([one] * self._trial.if_fast(110), FIRST_TIME_MS), None]
+        yield History(steps)
 
     def malformed(self) -> Steps:
         """Return the examples with a missing or a wrong field, the likeliest mistakes first."""

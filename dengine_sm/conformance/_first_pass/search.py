@@ -72,7 +72,7 @@ class FirstPass:
                 self.tally.count(entry.data, None if result.succeeded else reason_of(result))
         self.tally.states.update(hash(repr(state)) for state in diagnosis.states)
         self.tally.snapshots += history.steps.count(None)
-        if diagnosis.states and not self._trial.is_key_value:
+        if diagnosis.states[1:] and not self._trial.is_key_value:
             self._look_for_doubts(diagnosis)
         return None
 

@@ -107,7 +107,7 @@ class Search:
             calls = (step for step in run.steps if step.name)
             for step, error in zip(calls, run.errors, strict=False):
                 self._outcomes[step.name][error] += 1
-                if not self._calls[step.name].is_read_only:
+                if not (self._calls[step.name].is_read_only or error.startswith("CommandFailed")):
                     self.tally.count(step.name.encode(), error or None)
                 if not error and not step.origins:
                     self._accepted[step.name].append(step.arguments)
