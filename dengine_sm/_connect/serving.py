@@ -121,6 +121,7 @@ class NodeRunner:
             new_history=hosting.new_retention,
             keep_history=directory.store_history,
             check_server=lambda: check_server(node),
+            is_undeclared=not directory.is_served,
             known_log=self._known_log,
             on_locked=hosting.note_lock,
             head_start=self._head_start,

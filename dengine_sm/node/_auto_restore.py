@@ -26,6 +26,7 @@ lists them.
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
@@ -188,6 +189,8 @@ class Fence:
     ) -> None:
         self._log, self._shipper, self._path, self.end_jobs = log, shipper, data_dir, end_jobs
         self.is_closed, self.appends = False, 0
+        self.logs_refusal = False
+        """Whether the next refused command is logged as an error; see `Role.is_undeclared`."""
 
     @property
     def is_refusing(self) -> bool:
@@ -205,6 +208,9 @@ class Fence:
         self.appends += 1
         try:
             if self.is_refusing:
+                if self.logs_refusal and any(batch.commands):
+                    self.logs_refusal = False
+                    logging.getLogger("dengine_sm.backup").error("%s", self._refusal())
                 batch.fail(self._refusal())
             else:
                 await self._log.append(batch)

@@ -160,6 +160,7 @@ class NodeCore:
         self._has_taken_over = False
         if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
             self._fence = Fence(self.log, lambda: self.shipper, self.directory.path, self._end_jobs)
+            self._fence.logs_refusal = self.role.is_undeclared
         self.proposer = Proposer(cast("CommitLog", self._fence or self.log), self.is_replaced)
         self.committer: Committer | None = None
         self._runner: TaskRunner | None = None

@@ -54,6 +54,9 @@ class Role:
     """Is given the retention that a restore has found."""
     check_server: Callable[[], Awaitable[None]] | None = None
     """Raises if the node's server could not start; is called before a backup is taken over."""
+    is_undeclared: bool = False
+    """Whether `connect` runs it without `serve()`. Programs of 0.5.0 learn from a logged error
+    that such an instance was replaced, so it logs one when it refuses a command for that reason."""
     known_log: str = ""
     """The identity of the shared log that this process has used before."""
     on_locked: Callable[[], None] = lambda: None
