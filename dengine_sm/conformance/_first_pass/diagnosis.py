@@ -93,6 +93,12 @@ class Diagnosis:
             trial.clause = "START-2"
             case.expect_same("another instance gets no command, but shares the state", empty, now)
 
+    def _one_by_one(self) -> list[EntryBlock]:
+        """Return chunks that reach the author's code as single entries."""
+        if isinstance(self._trial.unstarted, Adapter):
+            return self._chunks
+        return [EntryBlock.of([entry]) for entry in self.log]
+
     def _read_again(self, case: Case, driver: Driver, state: dict[str, Any]) -> None:
         case.history.append(f"twice: {self._names(driver)}")
         case.expect_same("a second read gives another answer", state, driver.state(self._reads))
@@ -109,12 +115,12 @@ class Diagnosis:
     def watched(self, case: Case) -> None:
         """Applying looks at no clock, randomness, environment, file or network."""
         if self.log and self._trial.subject.load:
-            expect_log_alone(case, [EntryBlock.of([entry]) for entry in self.log])
+            expect_log_alone(case, self._one_by_one())
 
     def repeated(self, case: Case) -> None:
         """A second instance gives the same answers."""
         driver = case.open()
-        results = driver.apply_all(EntryBlock.of([entry]) for entry in self.log)
+        results = driver.apply_all(self._one_by_one())
         where = "in a second instance"
         case.expect_same_results(f"result of an entry {where}", self.log, self.results, results)
         state = driver.state(self._reads)

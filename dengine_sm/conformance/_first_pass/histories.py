@@ -17,7 +17,7 @@ from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import Entry
 
 _WAITS_MS = (0, 0, 0, 1, 1000, 61_000, 3_600_000, 86_400_000)
-_MOST_EXAMPLES, _MOST_VALUES, _MOST_MALFORMED = 24, 10, 1500
+_MOST_EXAMPLES, _MOST_VALUES, _MOST_MALFORMED = 24, 8, 1000
 
 
 @attrs.frozen

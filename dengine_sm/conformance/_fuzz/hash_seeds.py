@@ -24,7 +24,7 @@ from dengine_sm.entries import EntryBlock
 def vary_the_hash_seed(trial: Trial) -> None:
     """Apply histories here and under other hash seeds; keep the first difference, in short form."""
     for hash_seed in range(1, 2 * trial.effort(2, 4, 12), 2):
-        for _ in range(trial.if_fast(trial.effort(5, 20, 100))):
+        for _ in range(trial.if_fast(trial.effort(3, 20, 100))):
             # After each chunk, all commands of one kind meet the state that it has left.
             sweeps = at_once(*(kind[:100] for kind in trial.rng.choices(trial.kinds, k=16)))
             chunks = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]

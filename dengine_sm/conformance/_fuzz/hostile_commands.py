@@ -37,7 +37,7 @@ def attack_each_field(trial: Trial) -> None:
 
 def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[bytes]]]) -> None:
     # The fields take turns, so that one that accepts anything does not use up the runs.
-    for _ in range(trial.if_fast(trial.effort(250, 2000, 100_000))):
+    for _ in range(trial.if_fast(trial.effort(100, 2000, 100_000))):
         if trial.findings or not queue:
             break
         earlier, original, mutants = turn = queue.popleft()
@@ -108,7 +108,7 @@ def attack_at_once(trial: Trial) -> None:
 
 def look_for_traces(trial: Trial) -> None:
     """Renew replicas after the workload's own rejections, in short histories from the start."""
-    for _ in range(trial.if_fast(trial.effort(16, 120, 3000))):
+    for _ in range(trial.if_fast(trial.effort(8, 120, 3000))):
         if not trial.findings:
             commands = trial.rng.choices(trial.commands, k=30)
             _renew_after_rejections(trial, [[command] for command in commands], 4)

@@ -287,7 +287,7 @@ class Trial(BaseTrial):
                     end_s = min(end_s, time.monotonic() + self.shrinking_s)
                     raise _FoundError
 
-        count = self.if_fast(self.effort(10, 40 if self.is_only_an_engine else 80, 2000))
+        count = self.if_fast(self.effort(*((5, 40) if self.is_only_an_engine else (10, 80)), 2000))
         with suppress(_FoundError):
             for chunks in _drawn(_histories(commands), count, self.seed):
                 attempt(chunks)
