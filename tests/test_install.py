@@ -94,7 +94,7 @@ def user(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", usually(["a clone", "wheels", "a git URL"], "wheels", "a git URL"))
+@pytest.mark.parametrize("way", usually(["a clone", "wheels", "a git URL"], "wheels"))
 def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
     """The tests below install from a clone too, and follow its hints."""
     user.in_clone("git init; git add .; git -c user.name=test -c user.email= commit -m all")

@@ -343,7 +343,7 @@ async def test_a_task_that_kills_its_node_is_quarantined_without_a_disk(cluster,
 
     await until_async(lambda: code.RUNS == [2] and not tasks_of(node).new)
     assert [stored[3] for _, stored in tasks_of(node).items()] == [{"number": 1}]
-    assert tasks_of(node).describe({})["parked"] == "risky"
+    assert tasks_of(node).describe()["parked"] == "risky"
     code.HARMLESS.add(1)
     due = Tasks.due_in_quarantine
     monkeypatch.setattr(Tasks, "due_in_quarantine", lambda self, now: due(self, now + hour_ms))

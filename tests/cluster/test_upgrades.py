@@ -117,7 +117,7 @@ def released(tmp_path_factory):
 
 
 @pytest.mark.parametrize("seed", range(EFFORT))
-@pytest.mark.parametrize("programs", ["postgres", "etcd", "nats"], indirect=True)
+@pytest.mark.parametrize("programs", usually(["postgres", "etcd", "nats"], "etcd"), indirect=True)
 def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # noqa: F811
     rng = random.Random(f"{programs.location.partition(':')[0]} {seed}")
     pythons = dict(zip("abc", rng.sample([released, *[[sys.executable]] * 2], 3), strict=True))

@@ -63,7 +63,8 @@ def wait_for_job_of(programs, name):  # noqa: F811
     [
         pytest.param("directory", "", id="directory"),
         pytest.param("directory", "backup=BACKUP", id="auto_restore"),
-        *[pytest.param(log, "", id=log) for log in ("postgres", "etcd", "nats")],
+        pytest.param("postgres", "", id="postgres"),
+        *[pytest.param(log, "", id=log, marks=pytest.mark.exhaustive) for log in ("etcd", "nats")],
     ],
     indirect=["programs"],
 )

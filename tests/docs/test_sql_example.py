@@ -185,6 +185,7 @@ def shell(site, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive  # the kit's own tests have a machine on sqlite3
 @pytest.mark.timeout(900)
 def test_the_installed_plugin_passes_the_kit(shell):
     profile = "standard" if EFFORT > 1 else "quick"
