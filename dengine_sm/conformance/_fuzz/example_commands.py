@@ -54,6 +54,8 @@ def find_examples(trial: Trial) -> list[Example]:
     counts = Counter(label for command in labels for label in labels[command])
     # The kit cannot tell which field is the verb: any frequent value may be it.
     verbs = dict(counts.most_common(_MOST_VERBS))
+    if given := trial.given_examples:  # a variant has other names, and no other verb
+        verbs = {label: 1 for one in given for label in _labels(one, fields_of(one))}
     seen: set[Any] = set()
     ranked = []
     for earlier, command, is_accepted in runs:

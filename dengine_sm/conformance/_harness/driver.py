@@ -95,7 +95,15 @@ class Driver:
     def apply(self, entries: Sequence[Entry]) -> list[ApplyResult]:
         """Apply a chunk."""
         self.note_chunk(entries)
-        return list(self.run(self.machine.apply_chunk(entries)))
+        return self.apply_unnoted(entries)
+
+    def apply_unnoted(self, entries: Sequence[Entry]) -> list[ApplyResult]:
+        """Apply a chunk that the history does not show."""
+        method = self.machine.apply_chunk
+        if getattr(method, "__func__", None) is Adapter.apply_chunk:
+            runner = method.__self__.runner  # a turn of the event loop costs more than `apply`
+            return list(runner.thread.call(lambda: runner.apply_all(entries)))
+        return list(self.run(method(entries)))
 
     def apply_all(self, chunks: Iterable[Sequence[Entry]]) -> list[ApplyResult]:
         """Apply chunks one after the other, and return the results of all their entries."""

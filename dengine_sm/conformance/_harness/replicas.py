@@ -42,7 +42,7 @@ class Replicas:
         results = self.steady.apply(chunk)
         for name, other in self.others.items():
             try:
-                observed = other.run(other.machine.apply_chunk(chunk))
+                observed = other.apply_unnoted(chunk)
             except Exception:
                 other.note_chunk(chunk)
                 raise
