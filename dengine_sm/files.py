@@ -96,10 +96,11 @@ def sync_tree(path: Path) -> None:
 def _sync_each(path: Path, *, notices_renames: bool) -> None:
     for folder, _, names in os.walk(path):
         for file in (Path(folder, name) for name in names):
-            if file.is_file():  # neither a dangling link nor a pipe can be synced
-                sync_path(file)
-            elif notices_renames:
-                file.lstat()
+            with suppress(*[] if notices_renames else [FileNotFoundError]):
+                if file.is_file():  # neither a dangling link nor a pipe can be synced
+                    sync_path(file)
+                else:
+                    file.lstat()
         sync_path(Path(folder))
 
 

@@ -25,7 +25,7 @@ import pytest
 from conformance import custom, ordinary
 from dengine_sm.conformance import StateMachineTests
 
-pytestmark = pytest.mark.skipif(False, reason="on another platform")
+pytestmark = [pytest.mark.skipif(False, reason="elsewhere"), pytest.mark.skipif("1 == 2")]
 
 class TestClock(StateMachineTests):
     workload = ordinary.subject_of("Shelf").workload

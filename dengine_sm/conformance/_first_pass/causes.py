@@ -45,9 +45,12 @@ def _variant(item: pytest.Item) -> str:
 
 def _must_pass(item: Any) -> bool:
     is_marked = item.get_closest_marker("skip") or any(
-        any(mark.args or [mark.kwargs.get("condition", True)])
+        # Only pytest can evaluate a text. That of a class is false, because its tests run.
+        condition
+        and not (isinstance(condition, str) and name == "skipif" and mark not in item.own_markers)
         for name in ("xfail", "skipif")
         for mark in item.iter_markers(name)
+        for condition in mark.args or [mark.kwargs.get("condition", True)]
     )
     return not is_marked and item.originalname not in getattr(item.cls, "known_failures", ())
 

@@ -108,7 +108,7 @@ def attack_at_once(trial: Trial) -> None:
 
 def look_for_traces(trial: Trial) -> None:
     """Renew replicas after the workload's own rejections, in short histories from the start."""
-    for _ in range(trial.if_fast(trial.effort(8, 120, 3000))):
+    for _ in range(trial.if_fast(trial.effort(16, 120, 3000))):
         if not trial.findings:
             commands = trial.rng.choices(trial.commands, k=30)
             _renew_after_rejections(trial, [[command] for command in commands], 4)
