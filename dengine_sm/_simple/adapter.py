@@ -68,7 +68,10 @@ class Adapter(BaseStateMachine):
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Call `apply` for each entry that has a command."""
-        return await self.runner.thread.run(partial(self.runner.apply_all, chunk))
+        runner, began_s = self.runner, self.runner.clock()
+        results = await runner.thread.run(partial(runner.apply_all, chunk))
+        runner.waited_s += runner.clock() - began_s - runner.apply_s
+        return results
 
     def handle_query(self, query: bytes) -> bytes:
         """Call `query` between two chunks."""

@@ -65,6 +65,12 @@ class Runner(ABC):
         self._root = directory / "working-state"
         self.directory = self._root / "files"
         self.last, self.elapsed_ms = LogId.ZERO, 0
+        self.clock: Callable[[], float] = lambda: 0.0
+        """Only a node sets a real one: the kit would blame the author for reading it (DET-2)."""
+        self.apply_s = 0.0
+        """How long the thread has worked on the latest chunk."""
+        self.waited_s = 0.0
+        """The adapter adds the rest of each chunk's time: behind other calls, and for the GIL."""
         self.entry: Entry | None = None
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
@@ -133,7 +139,7 @@ class Runner(ABC):
 
     def apply_all(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Call `apply` for each entry that has a command."""
-        results, machine = [], self.machine()
+        results, machine, began_s = [], self.machine(), self.clock()
         for entry in chunk:
             self.entry = entry
             try:
@@ -147,6 +153,7 @@ class Runner(ABC):
             finally:
                 self.entry = None
         self.last, self.elapsed_ms = entry.log_id, entry.elapsed_ms
+        self.apply_s = self.clock() - began_s
         return results
 
     def _apply_one(self, machine: Any, entry: Entry) -> ApplyResult:

@@ -6,7 +6,6 @@ import asyncio
 import heapq
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
@@ -138,7 +137,7 @@ class Applier:
         self.long_index = 0
         """Where the latest long chunk ends; it may have changed very many keys."""
         self.work_s = 0.0
-        """How long a custom machine has applied entries in this run."""
+        """How long a custom machine has applied entries in this run, without its waits."""
         self.received_to = 0
         """Where a custom machine's last commands end that this run has not proposed."""
         self.is_stopping = False
@@ -227,9 +226,8 @@ class Applier:
                 await ahead.beside(self.before_version(change))
             elif self.before_replay is not None and versions.can_take_over and any(part.payloads):
                 await ahead.beside(self.before_replay())
-            began_s = time.perf_counter()
             results += await self._manager.apply(part)
-            self.work_s += time.perf_counter() - began_s
+            self.work_s += self._manager.timer.work_s
             self.applied = part.last_id
         return results
 

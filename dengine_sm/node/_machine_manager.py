@@ -40,6 +40,7 @@ from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import change_in, reserved_in
 from dengine_sm.log.contract import Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
+from dengine_sm.node._apply_timer import ApplyTimer
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import FailedCommand, locate
 from dengine_sm.node._formats import EarlierDirectory
@@ -103,6 +104,7 @@ class MachineManager:
         """Also belongs to that machine; only a custom one has versions."""
         self.answers: AnswerNotes | None = None
         """Only a custom machine has these too."""
+        self.timer = ApplyTimer()
         self.overwritten: StateMachine | None = None
         """A machine that shares its state with others, and whose state one of them has changed."""
         self.applying = asyncio.Lock()
@@ -506,7 +508,10 @@ class MachineManager:
                 entries, verdicts = await self._admit_to_sessions(stored, entries)
             sessions.index = entries.last_id.index
             try:
-                results = await machine.apply_chunk(entries)
+                if self.versions is None:
+                    results = await machine.apply_chunk(entries)
+                else:
+                    results = await self.timer.apply(machine, entries)
             except BaseException as exc:
                 if self.versions is not None and is_error(exc):
                     self._explain(entries, exc)

@@ -286,7 +286,7 @@ class Reads:
         if kind in self._bound:
             return read(can)
         suspicions: list[bool] = []
-        observed = partial(_observed, read, can, suspicions.append)
+        observed = partial(self._manager.timer.read, _observed, read, can, suspicions.append)
         try:
             return await self._gets.run(partial(copy_context().run, observed))
         except Exception as exc:
@@ -338,7 +338,8 @@ class Reads:
         """Run a user's query at the present time."""
         context = copy_context()
         context.run(PRESENT.set, self._clock.present())
-        return await self._queries.run(partial(context.run, contained, read, can))
+        timed = self._manager.timer.read
+        return await self._queries.run(partial(context.run, timed, contained, read, can))
 
     async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
         """Read what was applied here, without a thread if that is short."""
