@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import queue
 import time
 from collections.abc import Callable, Coroutine
@@ -29,14 +30,22 @@ W = TypeVar("W", bound=Waiter)
 
 _SOCKETS = 32
 """So many queries use the command socket at a time; others go through the router."""
+_FINAL = (bytes, QueryError)
 
 
 class CustomDispatcher(Dispatcher):
-    """Commands join the router's queue. A query passes the router only if there is no answer."""
+    """Commands join the router's queue. A query passes the router only if there is no answer.
+
+    Args:
+        router: not started.
+        max_staleness_s: how long before a query its read barrier may have begun. Without a new one,
+            it still sees the connection's earlier calls: the same node has answered those, or else
+            it has caught up with the log at its start.
+    """
 
     router: CustomRouter
 
-    def __init__(self, router: CustomRouter) -> None:
+    def __init__(self, router: CustomRouter, max_staleness_s: float) -> None:
         path = router.hosting and str(router.hosting.directory.command_socket)
         self._sockets = [CommandClient(path, router.timeout_s) for _ in range(_SOCKETS + 1) if path]
         self._for_commands, self._for_queries = self._sockets[:1], self._sockets[1:]
@@ -44,6 +53,7 @@ class CustomDispatcher(Dispatcher):
         self._deadlines, self._threads = Deadlines(self._limit_s), QueryThreads()
         self._asking: set[Waiter] = set()
         """The callers of the queries that this process's node has."""
+        self._max_staleness_s, self._barrier_s = max_staleness_s, -math.inf
         self._is_closed = False
         super().__init__(router, None)
 
@@ -115,9 +125,12 @@ class CustomDispatcher(Dispatcher):
     def query(self, query: bytes) -> bytes:
         """Return the machine's answer."""
         began_s, outcome = time.monotonic(), None
-        route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(query, queue.SimpleQueue)
+        may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
+        route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(
+            query, may_be_stale, queue.SimpleQueue
+        )
         if isinstance(route, CommandClient):
-            outcome = self._ask_host(route, query)
+            outcome = self._ask_host(route, query, may_be_stale)
         elif route is not None:
             try:
                 outcome = route.get(timeout=self._limit_s)
@@ -125,30 +138,40 @@ class CustomDispatcher(Dispatcher):
                 raise self._too_late() from None
             finally:
                 self._asking.discard(route)
-        if isinstance(outcome, bytes):
-            return outcome
-        return self.run(
-            self._repeat(query, outcome, began_s), self.router.timeout_s, False, began_s
-        )
+        if not isinstance(outcome, _FINAL):
+            work = self._repeat(query, may_be_stale, began_s)
+            outcome = self.run(work, self.router.timeout_s, False, began_s)
+        return self._answer_of(outcome, may_be_stale, began_s)
 
     async def query_async(self, query: bytes) -> bytes:
         """Do the same without blocking the caller's event loop."""
         began_s, outcome = time.monotonic(), None
-        route = self._begin(query, asyncio.get_running_loop().create_future)
+        may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
+        route = self._begin(query, may_be_stale, asyncio.get_running_loop().create_future)
         if isinstance(route, CommandClient):
-            outcome = await self._threads.run(partial(self._ask_host, route, query))
+            outcome = await self._threads.run(partial(self._ask_host, route, query, may_be_stale))
         elif route is not None:
             try:
                 if (outcome := await self._deadlines.wait(route)) is None:
                     raise self._too_late()
             finally:
                 self._asking.discard(route)
-        if isinstance(outcome, bytes):
-            return outcome
-        work = self._repeat(query, outcome, began_s)
-        return await self.run_async(work, self.router.timeout_s, False, began_s)
+        if not isinstance(outcome, _FINAL):
+            work = self._repeat(query, may_be_stale, began_s)
+            outcome = await self.run_async(work, self.router.timeout_s, False, began_s)
+        return self._answer_of(outcome, may_be_stale, began_s)
 
-    def _begin(self, query: bytes, new_waiter: Callable[[], W]) -> W | CommandClient | None:
+    def _answer_of(self, outcome: bytes | QueryError, may_be_stale: bool, began_s: float) -> bytes:
+        """Note the read barrier of a query, and return its answer."""
+        if not may_be_stale and began_s > self._barrier_s:  # a lost race only costs a barrier
+            self._barrier_s = began_s
+        if isinstance(outcome, QueryError):
+            raise outcome
+        return outcome
+
+    def _begin(
+        self, query: bytes, may_be_stale: bool, new_waiter: Callable[[], W]
+    ) -> W | CommandClient | None:
         """Choose the route of a query.
 
         Returns:
@@ -160,7 +183,8 @@ class CustomDispatcher(Dispatcher):
             reply = waiter.put if isinstance(waiter, queue.SimpleQueue) else partial(_tell, waiter)
             try:
                 self._asking.add(waiter)
-                core_of(node).reads.begin_query(Asked(query, reply, lambda: waiter in self._asking))
+                asked = Asked(query, reply, lambda: waiter in self._asking, may_be_stale)
+                core_of(node).reads.begin_query(asked)
             except BaseException:
                 self._asking.discard(waiter)
                 raise
@@ -169,22 +193,24 @@ class CustomDispatcher(Dispatcher):
         host = self.hosting and self.hosting.own.host
         return _take(self._for_queries) if host and host is self.router.asked_host else None
 
-    def _ask_host(self, socket: CommandClient, query: bytes) -> bytes | QueryError | None:
+    def _ask_host(
+        self, socket: CommandClient, query: bytes, may_be_stale: bool
+    ) -> bytes | QueryError | None:
         assert self.hosting is not None
         host = self.router.asked_host
         try:
-            outcome = send_query(socket, query)
+            outcome = send_query(socket, query, may_be_stale)
         finally:
             self._put_back(socket, self._for_queries)
         return outcome if self.hosting.own.host is host else None  # a successor may be older
 
-    def _repeat(self, query: bytes, outcome: object, began_s: float) -> Coroutine[Any, Any, bytes]:
-        """Return the router's attempts at a query that has no answer, unless that is final."""
-        if isinstance(outcome, QueryError):
-            raise outcome
+    def _repeat(
+        self, query: bytes, may_be_stale: bool, began_s: float
+    ) -> Coroutine[Any, Any, bytes]:
+        """Return the router's attempts at a query that has no answer, if time is left."""
         if (spent_s := time.monotonic() - began_s) >= self.router.timeout_s:
             raise self._too_late()
-        return self.router.query(query, spent_s)
+        return self.router.query(query, spent_s, may_be_stale)
 
     def _too_late(self) -> Exception:
         return self._own(too_late(self.router.timeout_s, False))

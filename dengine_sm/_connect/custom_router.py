@@ -30,6 +30,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.node import Node
 from dengine_sm.node._openings import opening_for, refusing_format
+from dengine_sm.node._reads import consistency_for
 from dengine_sm.node._session import IS_CUSTOM
 from dengine_sm.node._session_table import Refusal
 
@@ -138,8 +139,9 @@ class CustomRouter(Router):
         is_older = self.hosting is not None and host.version < self.hosting.own.code.version
         return not is_older or host.modules[FORMAT] in self._same_commands_as
 
-    async def query(self, query: bytes, spent_s: float) -> bytes:
+    async def query(self, query: bytes, spent_s: float, may_be_stale: bool) -> bytes:
         """Wait for a node, and have it answer a query that has used `spent_s` of its timeout."""
+        consistency = consistency_for(may_be_stale)
 
         async def ask(node: Node | None) -> bytes:
             if node is None:
@@ -147,9 +149,9 @@ class CustomRouter(Router):
                     report_call(self.hosting, Happened.QUERY_FORWARDED)
                     self.hosting.report(Happened.HOST_ANSWERS)
                     self.asked_host = self.hosting.own.host
-                return await self.client.query_bytes(query)
+                return await self.client.query_bytes(query, consistency=consistency)
             try:
-                return await node.query_bytes(query)
+                return await node.query_bytes(query, consistency=consistency)
             except QueryError:
                 raise
             except DEngineError as exc:

@@ -80,10 +80,12 @@ def send_envelopes(socket: CommandClient, envelopes: Sequence[bytes]) -> Outcome
     return [_unpacked(item, not answer.succeeded) for item in decode(answer.value or b"")]
 
 
-def send_query(socket: CommandClient, query: bytes) -> bytes | QueryError | None:
+def send_query(
+    socket: CommandClient, query: bytes, may_be_stale: bool
+) -> bytes | QueryError | None:
     """Ask the primary worker; this blocks. None stands for any other error."""
     with suppress(ProposalOutcomeUnknown):
-        if (result := socket.send(query, is_query=True)) is not None:
+        if (result := socket.send(query, is_query=True, may_be_stale=may_be_stale)) is not None:
             value = result.value or b""
             return value if result.succeeded else QueryError(value.decode())
     return None
@@ -110,14 +112,14 @@ class CustomServer(CommandServer):
         answer = Answer.REJECTED if lasting == {True} else Answer.APPLIED
         self._write(answer, encode([*map(_packed, outcomes)]))
 
-    def _ask(self, query: bytes) -> None:
+    def _ask(self, query: bytes, may_be_stale: bool) -> None:
         loop = asyncio.get_running_loop()
 
         def reply(outcome: object) -> None:
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(self._answer, outcome)
 
-        asked = Asked(query, reply, lambda: not self._transport.is_closing())
+        asked = Asked(query, reply, lambda: not self._transport.is_closing(), may_be_stale)
         core_of(self._node).reads.begin_query(asked)
 
     def _answer(self, outcome: object) -> None:

@@ -56,6 +56,6 @@ class Hosted(Protocol):
         """Return what runs queries in the caller's thread; None if the node answers them all."""
 
     def dispatcher(
-        self, client: Client, hosting: Hosting | None, local: LocalReader | None
+        self, settings: Settings, client: Client, hosting: Hosting | None, local: LocalReader | None
     ) -> Dispatcher:
         """Start the background thread of a connection; `hosting` is None for servers."""

@@ -140,6 +140,8 @@ class Applier:
         """How long a custom machine has applied entries in this run, without its waits."""
         self.received_to = 0
         """Where a custom machine's last commands end that this run has not proposed."""
+        self.reopened_before = 0
+        """Until it has applied this index, a reopened state may show less than reads have seen."""
         self.is_stopping = False
         self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
         """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
@@ -264,6 +266,7 @@ class Applier:
             await asyncio.sleep(_RETRY_S)
             if has_room(self._data_dir):
                 break
+        self.reopened_before = max(self.reopened_before, self.applied.index + 1)
         try:
             await self._manager.reopen()
         except CorruptionError as exc:

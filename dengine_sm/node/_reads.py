@@ -50,6 +50,13 @@ class Asked(NamedTuple):
     """Gets the answer or an error."""
     is_wanted: Callable[[], bool]
     """Tells whether its caller still waits; a machine's thread skips it otherwise."""
+    may_be_stale: bool = False
+    """Whether it needs no barrier, because its connection has had one recently."""
+
+
+def consistency_for(may_be_stale: bool) -> ReadConsistency:
+    """Return the consistency of a query that may or may not skip the barrier."""
+    return ReadConsistency.EVENTUAL if may_be_stale else ReadConsistency.LINEARIZABLE
 
 
 def contained(query: Callable[[A], T], argument: A) -> T:
@@ -185,16 +192,22 @@ class Reads:
                 raise ContractViolationError(text, name=name)
             return bytes(answer)
 
+        if self._has_gone_back():
+            consistency = ReadConsistency.LINEARIZABLE
         return await self.run(consistency, read, is_query=True)
 
+    def _has_gone_back(self) -> bool:
+        return self._applier.applied.index < self._applier.reopened_before
+
     def begin_query(self, asked: Asked) -> None:
-        """Begin a linearizable `query_bytes` from any thread.
+        """Begin `query_bytes` from any thread.
 
         The query of a machine with a thread of its own goes straight there, and so does its answer.
         """
         try:
             can = self._running()
-            if has_thread(can.handle_query) and self.is_current():
+            is_ready = not self._has_gone_back() if asked.may_be_stale else self.is_current()
+            if is_ready and has_thread(can.handle_query):
                 self._hand_over(asked, can)
             else:
                 self._in_loop(self._begin_when_current, asked, can)
@@ -233,7 +246,9 @@ class Reads:
             try:
                 if damage is not None:
                     await self._applier.repair(damage, can.machine)
-                asked.reply(await self.query_bytes(ReadConsistency.LINEARIZABLE, asked.query))
+                asked.reply(
+                    await self.query_bytes(consistency_for(asked.may_be_stale), asked.query)
+                )
             except Exception as exc:
                 asked.reply(exc)
 

@@ -38,7 +38,7 @@ class CallServer(CommandServer):
         if self._thread is not None:
             self._thread.hang_up()
 
-    def _ask(self, query: bytes) -> None:
+    def _ask(self, query: bytes, may_be_stale: bool) -> None:
         self._query = asyncio.create_task(self._run_query(query))
 
     async def _run_query(self, query: bytes) -> None:

@@ -85,7 +85,7 @@ class HostedMachine:
         )
 
     def dispatcher(
-        self, client: Client, hosting: Hosting | None, local: LocalReader | None
+        self, settings: Settings, client: Client, hosting: Hosting | None, local: LocalReader | None
     ) -> Dispatcher:
         """Start the background thread of a connection."""
         from dengine_sm._connect.election_loop import ElectionLoop

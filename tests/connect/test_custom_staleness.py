@@ -1,0 +1,119 @@
+"""`max_staleness_s` for a custom machine."""
+
+import asyncio
+import errno
+import threading
+
+import pytest
+from connect.hosts import hosting
+from connect.test_custom_machines import configured
+from connect.test_custom_machines import opened as opened
+from connect.test_urls import url as url
+from node.test_custom_queries import Lines
+from support.polling import until_async
+from support.sums import Sum
+
+from dengine_sm import ClientError, NodeBuilder, QueryError, StorageError, connect_async
+from dengine_sm._connect.command_socket import CommandServer
+from dengine_sm._connect.custom_router import CustomRouter
+from dengine_sm.errors import CommitLogError
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._reads import Reads
+from dengine_sm.server import NodeServer
+
+pytestmark = pytest.mark.slow
+
+
+def cut_off(patch, host):
+    async def refuse():
+        raise CommitLogError("the cable is cut", is_lasting=True)
+
+    patch.setattr(core_of(hosting(host).node).log, "read_barrier", refuse)
+
+
+@pytest.mark.parametrize(("machine", "query"), [(Sum, b"total"), (Lines, b"add")])
+def test_queries_need_no_barrier_until_the_bound(url, opened, monkeypatch, machine, query):
+    both = [opened(machine, url, max_staleness_s=600) for _ in range(2)]
+    exact, seen = opened(machine, url), {one.query(query) for one in both}
+    cut_off(monkeypatch, both[0])
+
+    with monkeypatch.context() as patch:
+        patch.delattr(CustomRouter, "query")  # they take the direct route
+        for one in both:
+            one._dispatcher()._barrier_s -= 300
+            one.execute(b"add 1")
+            seen.add(one.query(query))
+            with pytest.raises(QueryError):
+                one.query(b"bad")
+            one._dispatcher()._barrier_s -= 300
+
+    assert len(seen) == 3
+    for one in [*both, *both, exact]:  # a failure does not renew the bound
+        with pytest.raises(ClientError, match="the cable is cut"):
+            one.query(query)
+
+
+async def test_grpc_serves_a_burst_and_an_older_host(url, opened, monkeypatch):
+    def as_before(self, data, usual=CommandServer.data_received):
+        self._transport.abort() if data[0] & 0x40 else usual(self, data)
+
+    host = opened(Sum, url)
+    async with connect_async(Sum, url, max_staleness_s=600) as one:
+        assert await one.execute(b"add 1") == await one.query(b"total")
+        cut_off(monkeypatch, host)
+
+        assert await asyncio.gather(*(one.query(b"total") for _ in range(40))) == [b"1"] * 40
+        monkeypatch.setattr(CommandServer, "data_received", as_before)
+        assert await one.execute(b"add 1") == await one.query(b"total")
+
+
+def test_a_takeover_loses_nothing_and_a_watch_does_not_wait(url, opened, monkeypatch, tmp_path):
+    host, *workers = (opened(Sum, url, max_staleness_s=600) for _ in range(3))
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "b"))
+    other, watches = opened(Sum, url), [one.watch(b"total") for one in workers]
+    assert [*map(next, watches)] == [b"0", b"0"]
+
+    other.execute(b"add 1")
+    assert [*map(next, watches)] == [b"1", b"1"]
+    host.close()
+
+    assert [one.query(b"total") for one in workers] == [b"1", b"1"]
+
+
+async def test_a_state_that_is_reopened_after_a_full_disk_does_not_go_back(url, monkeypatch):
+    faults, is_replaying, gate = [OSError(errno.ENOSPC, "full")], [], threading.Event()
+
+    class Full(Lines):
+        async def apply_chunk(self, chunk):
+            if faults and any(one.data == b"b" for one in chunk):
+                raise StorageError("no room") from faults.pop()
+            if not faults:
+                is_replaying.append(True)
+                await until_async(gate.is_set)
+            return await super().apply_chunk(chunk)
+
+    monkeypatch.setattr("dengine_sm.node._applier._RETRY_S", 0)
+    async with connect_async(Full, url, max_staleness_s=600) as one:
+        await one.execute(b"a")
+        assert await one.query(b"a") == b"a"
+        writing = asyncio.create_task(one.execute(b"b"))
+        await until_async(lambda: is_replaying)
+        reading, reads = asyncio.create_task(one.query(b"a")), core_of(hosting(one).node).reads
+        await until_async(lambda: reading.done() or reads._barriers is not None)
+        gate.set()
+        await asyncio.gather(writing, return_exceptions=True)
+
+        assert await reading == b"a"
+
+
+async def test_queries_to_an_address_are_never_stale(tmp_path, monkeypatch):
+    barriers = []
+    async with (
+        NodeBuilder(configured(tmp_path)).state_machine(Sum).build() as node,
+        NodeServer(node) as server,
+        connect_async(Sum, server.address, max_staleness_s=600) as one,
+    ):
+        monkeypatch.setattr(Reads, "next_barrier", lambda _: barriers.append(1))
+
+        assert [await one.query(b"total") for _ in range(2)] == [b"0", b"0"]
+        assert len(barriers) == 2
