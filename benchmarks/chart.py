@@ -24,7 +24,9 @@ FIGURES = ROOT / "benchmarks/figures.json"
 _PAGES = ("README.md", "docs/benchmarks.md")
 _HEADLINE = {
     "custom, 10000 keys: 1 x 32 writers": "A custom machine on one host: writes of 32 threads",
-    "custom, 10000 keys: 3 x 10 writers": "The same on three hosts with etcd: 10 threads on each",
+    "custom, 10000 keys: 3 x 10 writers, etcd": (
+        "The same on three hosts with etcd: 10 threads on each"
+    ),
     "bookings, --workers 1": "A `Machine` in FastAPI: bookings of one worker",
 }
 """The README's table: the title of each row, and its name there."""

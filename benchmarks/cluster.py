@@ -15,70 +15,25 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from itertools import count, cycle
 from pathlib import Path
-from typing import Any
-
-from dengine_sm_etcd._local import LocalCluster
-from dengine_sm_nats.cluster import configure_server, local_options, start_server
-from dengine_sm_postgres._local import LocalServer
 
 from benchmarks.measure import command_line, compare
+from benchmarks.servers import LOGS, PORT, own, start_etcd
 from dengine_sm import NodeConfig
 from dengine_sm.cli._app import run_async
 from dengine_sm.config import LogSection, NodeSection, ServerSection, config_to_toml
 from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel
 
-_PORT = 19_081
 _CLIENTS, _ROUND_S = (1, 100), 0.5
 _LOADS = ("puts", "linearizable reads")
 _PUT, _RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
-
-
-def _own(stack: ExitStack, process: subprocess.Popen[bytes]) -> subprocess.Popen[bytes]:
-    stack.enter_context(process)
-    stack.callback(process.kill)
-    return process
-
-
-def start_etcd(
-    stack: ExitStack, directory: Path, port: int = _PORT, size: int = 3
-) -> dict[str, Any]:
-    members = LocalCluster(directory / f"etcd-{port}", port, size)
-    for process, _ in members.start():
-        _own(stack, process)
-    while not members.is_ready():
-        time.sleep(0.1)
-    return dict(members.options())
-
-
-def _nats(stack: ExitStack, directory: Path) -> dict[str, Any]:
-    for number in range(3):
-        _own(stack, start_server(configure_server(directory, number, 3, _PORT)))
-    return dict(local_options(_PORT))
-
-
-def _postgres(stack: ExitStack, directory: Path) -> dict[str, Any]:
-    directory.chmod(0o711)  # for root, the servers run as another user
-    primary, standby = (LocalServer(directory / f"postgres-{n}", _PORT + 80 + n) for n in (0, 1))
-    for one in (primary, standby):
-        one.create(None if one is primary else primary)
-        stack.callback(one.stop)
-        one.start()
-    primary.require_standby()
-    return {"dsn": primary.dsn(standby)}
-
-
-_LOGS: dict[str, tuple[str, Callable[[ExitStack, Path], dict[str, Any]]]] = {
-    "etcd": ("2 of 3 synced", start_etcd),
-    "postgres": ("2 synced copies", _postgres),
-    "nats": ("2 of 3 synced", _nats),
-}
-_NAMES = ("file", *_LOGS)
+_COPIES = {"etcd": "2 of 3 synced", "postgres": "2 synced copies", "nats": "2 of 3 synced"}
+_NAMES = ("file", *LOGS)
 
 
 def _nodes(stack: ExitStack, directory: Path, log: LogSection, size: int) -> str:
@@ -90,7 +45,7 @@ def _nodes(stack: ExitStack, directory: Path, log: LogSection, size: int) -> str
         file.write_text(config_to_toml(NodeConfig(node, log=log, server=served)))
         command = [sys.executable, "-m", "dengine_sm.cli", "run", "--json", "--config", str(file)]
         process = subprocess.Popen([*command, "--log-level", "warning"], stdout=subprocess.PIPE)
-        _own(stack, process)
+        own(stack, process)
         assert process.stdout is not None
         addresses.append(json.loads(process.stdout.readline())["listen"])
     return ",".join(addresses)
@@ -129,10 +84,10 @@ def _start(stack: ExitStack, directory: Path, log: str) -> tuple[str, str, str]:
     if log == "file":
         copies, ours = "1 copy", _nodes(stack, directory, LogSection(), 1)
     else:
-        copies, start = _LOGS[log]
+        copies, start = _COPIES[log], LOGS[log]
         ours = _nodes(stack, directory, LogSection(log, start(stack, directory)), 3)
     (peers := directory / f"peers-{log}").mkdir()
-    members = start_etcd(stack, peers, _PORT + 40, len(ours.split(",")))
+    members = start_etcd(stack, peers, PORT + 40, len(ours.split(",")))
     return copies, ours, ",".join(members["endpoints"])
 
 

@@ -9,7 +9,7 @@ import os
 import statistics
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from multiprocessing.connection import Connection as Pipe
@@ -33,6 +33,11 @@ def compare(title: str, ours: Program, other: Program, other_is: str, rounds: in
             measured[program] = program()
         if number:
             rates.append((measured[ours], measured[other]))
+    print_ratio(title, rates, other_is)
+
+
+def print_ratio(title: str, rates: Sequence[tuple[float, float]], other_is: str) -> None:
+    """Print the medians, given our rate and the other's in each round."""
     ratios = sorted(one / two for one, two in rates)
     our_rate, other_rate = (statistics.median(column) for column in zip(*rates, strict=True))
     print(
@@ -70,19 +75,34 @@ def _main_of(cache: Path, serve: Callable[..., None], *arguments: object) -> Non
 
 
 @contextmanager
+def processes(calls: Iterable[tuple[Any, ...]]) -> Iterator[list[Pipe]]:
+    """Start several processes at once, each with the arguments of `process`."""
+    context, children = multiprocessing.get_context("spawn"), {}
+    try:
+        for cache, serve, *arguments in calls:
+            ours, theirs = context.Pipe()
+            child = context.Process(target=_main_of, args=(cache, serve, theirs, *arguments))
+            child.start()
+            children[ours] = child
+            theirs.close()
+        for pipe in children:
+            pipe.recv()
+        yield [*children]
+        for pipe in children:
+            pipe.send(None)
+        for child in children.values():
+            child.join()
+    finally:
+        for child in children.values():  # after an error, one may wait for the others forever
+            child.kill()
+            child.join()
+
+
+@contextmanager
 def process(cache: Path, serve: Callable[..., None], *arguments: object) -> Iterator[Pipe]:
     """Yield a pipe to a new process, once that has connected."""
-    context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    child = context.Process(target=_main_of, args=(cache, serve, theirs, *arguments))
-    child.start()
-    theirs.close()
-    ours.recv()
-    try:
-        yield ours
-    finally:
-        ours.send(None)
-        child.join()
+    with processes([(cache, serve, *arguments)]) as [pipe]:
+        yield pipe
 
 
 def ask(pipes: Sequence[Pipe], requests: Sequence[object]) -> float:

@@ -1,0 +1,191 @@
+"""One caller beside a thread that computes, as in a web worker that renders pages.
+
+    python -m benchmarks.busy [--programs custom machine client] [--seconds 3] [--scratch DIR]
+
+A thread that releases the GIL gets it back from a busy thread only after the switch interval of
+5 ms. So the time of a command, in switch intervals, counts its hand-offs. A busy thread that waits
+for a core misses some, which flatters the figures. So it gets a core to itself, and a row is
+refused if it had under 93% of that core in each of three attempts.
+
+Each row has new processes. A command sets one of 100 keys to 100 bytes, and all programs but
+PySyncObj sync it. Needs the `bench` extra, and an idle Linux host with two cores or more.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sqlite3
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from multiprocessing.connection import Connection as Pipe
+from pathlib import Path
+
+from benchmarks.custom_machine import Store
+from benchmarks.measure import (
+    command_line,
+    in_new_process,
+    process,
+    report,
+)
+from dengine_sm import (
+    Machine,
+    Table,
+    command,
+    connect,
+)
+
+_KEYS, _ROUND_S = 100, 3.0
+_LEAST_SHARE, _ATTEMPTS = 0.93, 3
+_PRAGMAS = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
+
+Put = Callable[[int, bytes], object]
+
+
+class Typed(Machine):
+    rows: Table[int, bytes]
+
+    @command
+    def put(self, key: int, value: bytes) -> None:
+        self.rows[key] = value
+
+
+def _custom(stack: ExitStack, folder: Path) -> Put:
+    store = stack.enter_context(connect(Store, folder))
+    return lambda key, value: store.execute(b"%d=%b" % (key, value))
+
+
+def _machine(stack: ExitStack, folder: Path) -> Put:
+    return partial(stack.enter_context(connect(Typed, folder)).execute, Typed.put)
+
+
+def _only_serve(pipe: Pipe, folder: Path) -> None:
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:-1])
+    with connect(Store, folder) as store, store.serve():
+        store.execute(b"0=")
+        pipe.send(None)
+        pipe.recv()
+
+
+def _client(stack: ExitStack, folder: Path) -> Put:
+    stack.enter_context(process(folder, _only_serve, folder))
+    return _custom(stack, folder)
+
+
+def _sqlite(stack: ExitStack, folder: Path) -> Put:
+    db = stack.enter_context(closing(sqlite3.connect(folder / "db", isolation_level=None)))
+    db.executescript(f"{_PRAGMAS} CREATE TABLE rows (key INTEGER PRIMARY KEY, value BLOB)")
+    return lambda *row: db.execute("REPLACE INTO rows VALUES (?, ?)", row)
+
+
+def _orm(stack: ExitStack, folder: Path) -> Put:
+    import sqlalchemy as sa
+    from sqlalchemy import orm
+
+    class Row(orm.declarative_base()):
+        __tablename__ = "rows"
+        key = sa.Column(sa.Integer, primary_key=True)
+        value = sa.Column(sa.LargeBinary)
+
+    def put(key: int, value: bytes) -> None:
+        with orm.Session(engine) as session, session.begin():
+            session.merge(Row(key=key, value=value))
+
+    engine = sa.create_engine(f"sqlite:///{folder}/db")
+    stack.callback(engine.dispose)
+    sa.event.listen(engine, "connect", lambda db, _: db.executescript(_PRAGMAS))
+    Row.metadata.create_all(engine)
+    return put
+
+
+def _pysyncobj(stack: ExitStack, folder: Path) -> Put:
+    from benchmarks.custom_peer import SETTINGS, Peer, free_addresses
+
+    peer = Peer(folder, free_addresses(1), SETTINGS[0], 0)
+    stack.callback(peer.destroy_synchronous)
+    return partial(peer.set, sync=True)
+
+
+_PROGRAMS = {
+    "custom": ("a custom state machine", _custom),
+    "machine": ("a `Machine`", _machine),
+    "client": ("a client of a process that only serves", _client),
+    "sqlite3": ("`sqlite3`", _sqlite),
+    "sqlalchemy": ("SQLAlchemy's ORM on SQLite", _orm),
+    "pysyncobj": ("PySyncObj", _pysyncobj),
+}
+
+
+def _rate(put: Put, round_s: float) -> float:
+    calls, began_s = 0, time.perf_counter()
+    while (took_s := time.perf_counter() - began_s) < round_s:
+        put(calls % _KEYS, b"%0100d" % time.time_ns())  # a new value, so that nothing skips it
+        calls += 1
+    return calls / took_s
+
+
+def _render(core: int, stop: threading.Event) -> float:
+    """Compute until the event, and return this thread's share of the core."""
+    os.sched_setaffinity(0, [core])
+    began_s, cpu_s = time.perf_counter(), time.thread_time()
+    while not stop.is_set():
+        "".join(f"<li>{number}</li>" for number in range(500))
+    return (time.thread_time() - cpu_s) / (time.perf_counter() - began_s)
+
+
+def _measure(program: str, root: Path, round_s: float) -> tuple[float, float, float]:
+    """Return the rate alone, the rate beside the busy thread, and that thread's share of a core."""
+    *others, last = sorted(os.sched_getaffinity(0))
+    with tempfile.TemporaryDirectory(dir=root) as folder, ExitStack() as stack:
+        put = _PROGRAMS[program][1](stack, Path(folder))
+        _rate(put, 2)  # until then, a new log makes one more system call for each append
+        alone, stop = _rate(put, round_s / 3), threading.Event()
+        for thread in os.listdir("/proc/self/task"):
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread), others)
+        share = stack.enter_context(ThreadPoolExecutor(1)).submit(_render, last, stop)
+        try:
+            beside = _rate(put, round_s)
+        finally:
+            stop.set()
+        return alone, beside, share.result()
+
+
+def report_row(name: str, measure: Callable[[], tuple[float, float, float]]) -> bool:
+    """Print the first attempt in which the busy thread had its core, and tell if there was one."""
+    for _ in range(_ATTEMPTS):
+        alone, beside, share = measure()
+        if share >= _LEAST_SHARE:
+            cells = {"Alone": f"{alone:,.0f}/s", "Beside the thread": f"{beside:,.0f}/s"}
+            intervals = 1 / beside / sys.getswitchinterval()
+            report("busy", name, cells | {"Switch intervals": f"{intervals:.1f}"})
+            return True
+        print(f"{name}: refused, because the busy thread had {share:.1%} of a core", flush=True)
+    return False
+
+
+def run(root: Path, programs: Sequence[str] = tuple(_PROGRAMS), round_s: float = _ROUND_S) -> None:
+    """Print a row for each program, and fail if one is refused."""
+    if sys.platform != "linux" or len(os.sched_getaffinity(0)) < 2:
+        raise SystemExit("this benchmark needs Linux, and two cores or more")
+    refused = [
+        one
+        for one in programs
+        if not report_row(_PROGRAMS[one][0], partial(in_new_process, _measure, one, root, round_s))
+    ]
+    if refused:
+        raise SystemExit(f"repeat on an idle host, with --programs {' '.join(refused)}")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.busy", description=__doc__)
+    parser.add_argument("--programs", nargs="+", choices=_PROGRAMS, default=tuple(_PROGRAMS))
+    parser.add_argument("--seconds", type=float, default=_ROUND_S, help="beside the thread")
+    with command_line(parser) as (scratch, asked):
+        run(scratch, asked.programs, asked.seconds)
