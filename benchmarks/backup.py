@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.measure import command_line, in_new_process, peak_mib
+from benchmarks.measure import command_line, in_new_process, peak_mib, report
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm.cli import main
@@ -40,6 +40,10 @@ class Notes(Machine):
             self.texts[number] = f"{number:100}"
 
 
+def _report(figure: str, text: str) -> None:
+    report("backup", figure, {"Measured": text})
+
+
 def _clear(directory: Path) -> None:
     shutil.rmtree(directory)
     (directory / "backup").mkdir(parents=True)
@@ -58,10 +62,10 @@ def _share_of_cpu(directory: Path) -> None:
             if not count % 20:
                 worst_s = max(worst_s, notes.status()["backup"]["lag_s"])
         share = (time.clock_gettime(clock) - own_s) / (time.process_time() - all_s)
-    print(
-        f"{count / _MERGING_S:,.0f} commands/s for {_MERGING_S:g} s: the backup takes {share:.1%} "
-        f"of the CPU time; worst lag {worst_s:.2f} s"
+    _report(
+        f"its share of the CPU time in {_MERGING_S:g} s of writes, with a merge", f"{share:.1%}"
     )
+    _report("worst lag during those writes", f"{worst_s:.2f} s, at {count / _MERGING_S:,.0f}/s")
     _clear(directory)
 
 
@@ -75,7 +79,8 @@ async def _lag_and_idle(directory: Path) -> None:
             count += len(await node.propose_many(puts)) if is_writing else 0
             await asyncio.sleep(0 if is_writing else 0.01)
             worst_s = max(worst_s, node.status().backup.lag_s)
-        print(f"worst lag at {count / _LAG_S:,.0f} puts/s for {_LAG_S:g} s: {worst_s:.2f} s")
+        lag = f"{worst_s:.2f} s, at {count / _LAG_S:,.0f}/s"
+        _report(f"worst lag in {_LAG_S:g} s of puts at full speed", lag)
     _clear(directory)
     async with NodeBuilder(config).build() as node:
         expiring = Put(b"key", b"value", 86_400)
@@ -85,7 +90,7 @@ async def _lag_and_idle(directory: Path) -> None:
         methods = {name: _counted(name, requests) for name in ("create", "read", "list", "delete")}
         with patch.multiple(DirectoryTarget, **methods):
             await asyncio.sleep(_IDLE_S)
-        print(f"requests of an idle node in {_IDLE_S:g} s: {len(requests)}")
+        _report(f"requests of an idle node in {_IDLE_S:g} s", str(len(requests)))
     _clear(directory)
 
 
@@ -126,10 +131,8 @@ def run(directory: Path, sizes: Sequence[int] = _ROWS) -> None:
     for rows in sizes if sys.platform == "linux" else ():
         without, with_ = (_peak_mib(partial(_fill, directory, rows, one)) for one in (False, True))
         restoring = _peak_mib(partial(_restore, directory))
-        print(
-            f"peak memory at {rows:9,} rows: {with_:.0f} MiB with a backup, {without:.0f} MiB "
-            f"without; restore {restoring:.0f} MiB"
-        )
+        peaks = f"{without:.0f}; {with_:.0f}; {restoring:.0f} MiB"
+        _report(f"peak memory at {rows:,} rows: no backup; backup; restore", peaks)
         _clear(directory)
 
 

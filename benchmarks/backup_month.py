@@ -38,7 +38,7 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.backup import Notes
-from benchmarks.measure import command_line
+from benchmarks.measure import command_line, report
 from dengine_sm import connect
 from dengine_sm._backup import shipper, targets
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError
@@ -47,6 +47,10 @@ from dengine_sm.config import HistorySection
 
 _DAY_S, _SHORT_S = 86_400, 10_000
 _REQUEST_S, _BYTES_PER_S, _PAGE_NAMES = 0.03, 20e6, 1000
+
+
+def _report(figure: str, text: str) -> None:
+    report("requests", figure, {"Measured": text})
 
 
 class Bucket:
@@ -147,12 +151,12 @@ class Service:
         priced = (counts.total() - counts["GET"]) / counts["shipment"]
         size_mib = sum(map(len, self.bucket.objects.values())) / 2**20
         snapshots = sum(name.startswith("snapshots/") for name in self.bucket.objects)
-        print(
-            f"day {self._commits // _DAY_S}: {size_mib:.1f} MiB, {snapshots} snapshots, at most "
-            f"{len(self.fullest)} objects so far; {priced:.3f} requests at the price of a PUT for "
-            f"each shipment; worst lag {self._worst_lag_s:.2f} s; {dict(counts)}",
-            flush=True,
-        )
+        day = self._commits // _DAY_S
+        print(f"day {day}: {size_mib:.1f} MiB, {snapshots} snapshots; {dict(counts)}")
+        _report("most objects", f"{len(self.fullest)}, by day {day}")
+        _report("writes, listings and deletes for each upload", f"{priced:.2f}")
+        _report("reads for each upload", f"{counts['GET'] / counts['shipment']:.2f}")
+        _report("worst lag", f"{self._worst_lag_s:.2f} s")
 
 
 def _simulate(directory: Path, seconds: int) -> Service:
@@ -178,7 +182,7 @@ def _restore(title: str, objects: dict[str, bytes], directory: Path, *options: s
         arguments = ["restore", str(source), "--target", str(directory), *options]
         if main(arguments, standalone_mode=False):
             raise RuntimeError("the restore has failed")
-    print(f"{title}: {len(bucket.requests)} requests, {time.perf_counter() - began_s:.1f} s")
+    _report(title, f"{len(bucket.requests)} requests, {time.perf_counter() - began_s:.1f} s")
     shutil.rmtree(directory)
 
 

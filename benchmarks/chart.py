@@ -1,6 +1,6 @@
 """Generates the chart and the tables of figures from ratios.csv and figures.json.
 
-    python -m benchmarks.chart [--release 0.7.0 OUTPUT...]
+    python -m benchmarks.chart [--release 0.7.0 [--drop-others] OUTPUT...]
 
 Each OUTPUT holds what a benchmark has printed. A line of `measure.compare` replaces the figures of
 the row of ratios.csv that has the same `title`. A row without a peer has a count, not a rate, and a
@@ -93,6 +93,15 @@ def of_other_releases(rows: list[Row], figures: Figures, release: str) -> list[s
     return sorted({table for table, its in measured if its != release})
 
 
+def drop_other_releases(rows: list[Row], figures: Figures, release: str) -> None:
+    """Remove the figures that were not measured for a release."""
+    for row in rows:
+        if row["release"] != release:
+            row.update(dict.fromkeys(("ratio", "low", "high", "rate", "release"), ""))
+    for name, table in figures.items():
+        figures[name] = {key: row for key, row in table.items() if row["Release"] == release}
+
+
 def _groups(rows: list[Row]) -> list[tuple[str, list[Row]]]:
     def heading(row: Row) -> str:
         return f"{_HEADINGS[row['table']]}, against {row['peer']}"
@@ -112,7 +121,7 @@ def _svg(rows: list[Row]) -> str:
     powers = [
         math.log2(float(row[key])) for row in rows for key in ("ratio", "low", "high") if row[key]
     ]
-    first, last = math.floor(min(-1, *powers)), math.ceil(max(1, *powers))
+    first, last = math.floor(min([-1, *powers])), math.ceil(max([1, *powers]))
 
     def x_of(ratio: str | float) -> int:
         return round(_LEFT + (math.log2(float(ratio)) - first) / (last - first) * (_RIGHT - _LEFT))
@@ -179,6 +188,7 @@ def _grid(heading: str, rows: dict[str, Row]) -> str:
     if not rows:
         return _UNMEASURED
     columns = [*dict.fromkeys(column for row in rows.values() for column in row)]
+    columns.sort(key="Release".__eq__)
     lines = [[heading, *columns]]
     lines += [[name, *(row.get(column, "") for column in columns)] for name, row in rows.items()]
     head, *body = (f"| {' | '.join(line)} |\n" for line in lines)
@@ -216,13 +226,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.chart", description=__doc__)
     parser.add_argument("outputs", nargs="*", type=Path, metavar="OUTPUT")
     parser.add_argument("--release", help="the release that the outputs were measured for")
+    parser.add_argument("--drop-others", action="store_true", help="the figures of other releases")
     options = parser.parse_args()
+    if options.drop_others and not options.release:
+        parser.error("--drop-others needs --release")
     if bool(options.outputs) != bool(options.release):
         parser.error("OUTPUT and --release need each other")
     rows, figures = read_rows(), read_figures()
     for output in options.outputs:
         for title in enter(rows, figures, output.read_text("utf-8"), options.release):
             print(f"{output}: {DATA.name} has no row with the title {title!r}")
+    if options.drop_others:
+        drop_other_releases(rows, figures, options.release)
     if options.release and (old := of_other_releases(rows, figures, options.release)):
         print("these tables still have figures of another release:", ", ".join(old))
     texts = generated(rows, figures) | {FIGURES: json.dumps(figures, indent=1) + "\n"}

@@ -1,6 +1,6 @@
 """How soon writes resume after a log has lost its leader.
 
-    python -m benchmarks.failover [--logs etcd postgres] [--rounds 3] [--scratch DIR]
+    python -m benchmarks.failover [--logs etcd postgres nats] [--rounds 3] [--scratch DIR]
 
 Three nodes in this process write without a pause, and the leader is killed or frozen.
 
@@ -9,6 +9,8 @@ standby of its own.
 
 On etcd, a client sends a put to each remaining member every 10 ms without waiting for the last.
 Its first success ends etcd's own pause, so both pauses are those of the same election.
+
+On NATS, the fault hits the server that leads the log's stream.
 """
 
 from __future__ import annotations
@@ -25,9 +27,12 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 
 from dengine_sm_etcd._local import LocalCluster
+from dengine_sm_nats._local import ThreeServers
+from dengine_sm_nats.servers import monitor
 from dengine_sm_postgres._local import LocalServer
 
 from benchmarks.measure import command_line, report, spread
+from benchmarks.servers import own
 from dengine_sm import Node, NodeBuilder, NodeConfig
 from dengine_sm.config import LogSection, NodeSection, ServerSection
 from dengine_sm.etcd.messages import pb
@@ -35,7 +40,7 @@ from dengine_sm.kv import Put, encode_command
 from dengine_sm.rpc import Channel, RpcError
 
 _ROUNDS = 3
-_ETCD_PORT = 19_181
+_PORT = 19_181
 _FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
 _PUT = encode_command(Put(b"key", b"value"))
 
@@ -118,7 +123,7 @@ async def _etcd_accepts_writes(channels: Sequence[Channel]) -> float:
 async def _elect(directory: Path, fault: signal.Signals) -> tuple[float, float]:
     """Return the seconds until all nodes write, and until etcd does."""
     async with AsyncExitStack() as stack:
-        etcd, is_down = LocalCluster(directory, _ETCD_PORT), asyncio.Event()
+        etcd, is_down = LocalCluster(directory, _PORT), asyncio.Event()
         for number, _ in enumerate(etcd.start()):
             stack.callback(etcd.kill, number)
         log = LogSection("etcd", etcd.options())
@@ -136,6 +141,34 @@ async def _elect(directory: Path, fault: signal.Signals) -> tuple[float, float]:
         is_down.set()
         own_s, *resumed_s = await asyncio.gather(_etcd_accepts_writes(channels), *writers)
         return max(resumed_s) - began_s, own_s - began_s
+
+
+async def _elect_in_nats(directory: Path, fault: signal.Signals) -> float:
+    """Return the seconds until all nodes write."""
+    async with AsyncExitStack() as stack:
+        nats, is_down = ThreeServers(directory, _PORT), asyncio.Event()
+        owner = stack.enter_context(ExitStack())
+        servers = {about["name"]: own(owner, process) for process, about in nats.start()}
+        writers = await _start_writers(
+            stack, directory, LogSection("nats", nats.options()), is_down
+        )
+        await asyncio.sleep(random.uniform(1, 1.5))
+        [account] = monitor(nats.options()["monitoring"][0], "/jsz?streams=true")["account_details"]
+        [stream] = [one for one in account["stream_detail"] if one["name"] == "dengine"]
+        (leader := servers[stream["cluster"]["leader"]]).send_signal(fault)
+        stack.callback(leader.kill)  # or the nodes' stop may wait for it
+        began_s = time.monotonic()
+        await asyncio.sleep(0.3)  # for the writes that were committed
+        is_down.set()
+        return max(await asyncio.gather(*writers)) - began_s
+
+
+def _run_nats(directory: Path, rounds: int) -> None:
+    results = {
+        name: [asyncio.run(_elect_in_nats(directory / f"{name}-{n}", fault)) for n in range(rounds)]
+        for name, fault in _FAULTS.items()
+    }
+    _report("`nats`, from the fault", results)
 
 
 def _run_etcd(directory: Path, rounds: int) -> None:
@@ -159,7 +192,7 @@ def _report(title: str, times_s: dict[str, list[float]]) -> None:
     report("failover", title, {f"Leader {name}": spread(times_s[name], " s") for name in _FAULTS})
 
 
-_LOGS = {"etcd": _run_etcd, "postgres": _run_postgres}
+_LOGS = {"etcd": _run_etcd, "postgres": _run_postgres, "nats": _run_nats}
 
 
 def run(directory: Path, logs: Sequence[str] = tuple(_LOGS), rounds: int = _ROUNDS) -> None:

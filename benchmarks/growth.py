@@ -210,7 +210,7 @@ def _report_plan(sizes: Sequence[_Data], rounds: int) -> None:
 
 
 def _report_url(sizes: Sequence[_Data], rounds: int) -> None:
-    shown = {"status": "pending", "tasks list": "send_invoice", "timers list": "place"}
+    shown = {"status": "pending", "tasks list": "send_invoice"}
     for words, expected in shown.items():
         costs = {}
         for data in sizes:

@@ -1,7 +1,7 @@
 """Hosts that write at once to a distant PostgreSQL server, against one host and SQLAlchemy's ORM.
 
     python -m benchmarks hosts
-    python -m benchmarks.hosts [--round-trips-ms 2 20] [--seconds 2] [--rounds 5] [--scratch DIR]
+    python -m benchmarks.hosts [--round-trips-ms 2 20] [--seconds 1] [--rounds 5] [--scratch DIR]
 
 All connections pass through a proxy on loopback that delays their bytes. Each of 24 threads stores
 one order of `orm.py` at a time. A host is a process with a cache of its own, and the ORM also runs
@@ -35,7 +35,7 @@ from benchmarks.measure import ROUNDS, Program, ask, command_line, compare, proc
 from benchmarks.orm import OrmStore, Shop, ShopStore
 from dengine_sm import connect
 
-ROUND_TRIPS_MS, ROUND_S = (2, 20), 2.0
+ROUND_TRIPS_MS, ROUND_S = (2, 20), 1.0
 _WRITERS, _HOSTS, _ORM_MS = 24, 3, 20
 _READY = b"Z\0\0\0\5"
 """PostgreSQL's ReadyForQuery, which ends the answer to each statement."""
@@ -135,7 +135,7 @@ def _compare(root: Path, server: LocalServer, ms: int, round_s: float, rounds: i
         proxy = stack.enter_context(process(root, _serve_proxy, listener, server.port, ms))
         one = start("one", 1)
         if ms == _ORM_MS:
-            _report_idle(proxy, 2.5 * round_s)
+            _report_idle(proxy, 5 * round_s)
         three = start("three", _HOSTS)
         compare(f"three hosts and one, {ms} ms", three, one, "one host", rounds)
         if ms == _ORM_MS:

@@ -91,7 +91,7 @@ def _measure(log: str, root: Path, count: int, seconds: float) -> None:
             stack.callback(server.stop)
             places = [f"{server.dsn()}?schema=shop_{one}" for one in range(count)]
         pipes, context = {}, multiprocessing.get_context("spawn")
-        for role in ("host", "standby"):
+        for role in ("primary worker", "standby"):
             pipes[role], theirs = context.Pipe()
             worker = context.Process(target=_serve, args=(theirs, places, root / "cache"))
             worker.start()
@@ -105,13 +105,14 @@ def _measure(log: str, root: Path, count: int, seconds: float) -> None:
         for pipe in pipes.values():
             pipe.send(seconds)
         for role, pipe in pipes.items():
-            text = "{:.3f} ms of CPU a second, {:.1f} threads, {:.1f} descriptors, {:.1f} MiB"
-            print(f"{log}, {role}: {text.format(*pipe.recv())}", flush=True)
+            text = "CPU: {:.2f} ms/s | Threads: {:.0f} | Descriptors: {:.0f} | Memory: {:.1f} MiB"
+            print(f"[partitions] {log}: {role} | {text.format(*pipe.recv())}", flush=True)
         if server:
             cpu_ms = (_server_cpu_s(pid) - before_s) * 1000 / seconds / count
             sql = "SELECT count(*) - 1 FROM pg_stat_activity WHERE backend_type = 'client backend'"
             sessions = int(server.sql(sql)) / count
-            print(f"{log}, server: {cpu_ms:.3f} ms of CPU a second, {sessions:.1f} connections")
+            text = f"CPU: {cpu_ms:.2f} ms/s | Connections: {sessions:.1f}"
+            print(f"[partitions] {log}: server | {text}")
 
 
 def main() -> None:

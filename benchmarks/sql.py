@@ -1,6 +1,6 @@
 """Inserts into the replicated SQL example, against `sqlite3` with a sync for each insert.
 
-    python -m benchmarks.sql [--rows 50000 500000] [--inserts 10000] [--scratch DIR]
+    python -m benchmarks.sql [--rows 50000 500000] [--inserts 5000] [--scratch DIR]
 
 Ours has 100 callers of one connection, as tasks or as threads, and each waits for its insert. The
 peer has one caller, in WAL mode: SQLite has one writer at a time, so more would only wait.
@@ -26,7 +26,7 @@ from dengine_sm._loader.source import snapshot_into
 
 EXAMPLE = Path(__file__).parents[1] / "examples/dengine-sm-sql/dengine_sm_sql.py"
 Database = runpy.run_path(str(EXAMPLE))["Database"]
-ROWS, INSERTS, CALLERS = (50_000, 500_000), 10_000, 100
+ROWS, INSERTS, CALLERS = (50_000, 500_000), 5000, 100
 INSERT, NOTE = "INSERT INTO orders (customer, note) VALUES (?, ?)", "n" * 100
 
 

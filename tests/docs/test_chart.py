@@ -62,3 +62,15 @@ def test_a_reported_row_replaces_the_one_with_its_name(capsys):
     head = "| Backend | Chunks of 1 | Release |\n|---|---:|---:|\n"
     assert head + "| a | 2,000/s | 9.9 |\n| b | 1/s | 0.1 |\n" in page
     assert chart["of_other_releases"]([], figures, "9.9") == ["apply"]
+
+
+def test_the_figures_of_other_releases_are_dropped():
+    rows, figures = chart["read_rows"](), chart["read_figures"]()
+    output = "an idle host: connections   count 7\n[start] 1 MB | Ratio: 2\n"
+    chart["enter"](rows, figures, output, "9.9")
+
+    chart["drop_other_releases"](rows, figures, "9.9")
+
+    page = chart["generated"](rows, figures)[BENCHMARKS.parent / "docs/benchmarks.md"]
+    shown = re.findall(r"(?m)^\|.*\d.*", page)
+    assert shown == ["| 1 MB | 2 | 9.9 |", "| connections | 7 | 9.9 |"]
