@@ -105,8 +105,8 @@ class StateMachineTests(  # pytest runs the tests of the last class first
             return lambda directory: MyMachine(directory)
 
     Before the first check, short histories test the cheap part of each clause. The first mistake
-    fails one test, and the tests that it could spoil are skipped. A test that is deselected or
-    marked `xfail` hides no other.
+    fails one test, which runs next, and the tests that it could spoil are then skipped. A test that
+    is deselected, skipped or marked `xfail` hides no other.
 
     Some checks import the class in subprocesses. They are skipped unless it is at module level, and
     its fixture uses no other fixtures. `pytest --pyargs dengine_sm.conformance

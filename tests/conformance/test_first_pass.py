@@ -43,6 +43,16 @@ class TestSkips(TestClock):
         if "det_2" in request.node.name:
             pytest.skip()
 
+class TestExcused(TestClock):
+    pass
+
+class TestAnotherMistake(TestSkips):
+    workload = ordinary.subject_of("AlsoTimesItself").workload
+
+    @pytest.fixture
+    def open_state_machine(self):
+        return ordinary.AlsoTimesItself
+
 class TestDurable(StateMachineTests):
     workload = custom.Bank.workload
 
@@ -59,6 +69,13 @@ import pytest
 def pytest_itemcollected(item):
     if "TestKnown::test_det_2" in item.nodeid:
         item.add_marker(pytest.mark.xfail(strict=True))
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    if report.failed and "TestExcused::test_det_2" in item.nodeid:
+        report.outcome, report.wasxfail = "skipped", "known"
+    return report
 """
 
 
@@ -167,24 +184,34 @@ def test_nothing_counts_as_tested_if_no_command_is_accepted(tmp_path):
     assert "expected put or take" in (tmp_path / "page.html").read_text()
 
 
+def outcomes_of_suite(options, directory):
+    (directory / "test_mine.py").write_text(SUITE)
+    (directory / "conftest.py").write_text(KNOWN_FAILURE)
+    output = run(f"pytest -v {options}", directory).stdout
+    return " ".join(re.findall(r"^(?:test_mine\S+|\[gw.*%\]) (\w+)", output, re.M))
+
+
 @pytest.mark.slow
 def test_in_a_suite_a_known_failure_hides_no_test_and_a_class_declares_for_itself(tmp_path):
-    (tmp_path / "test_mine.py").write_text(SUITE)
-    (tmp_path / "conftest.py").write_text(KNOWN_FAILURE)
+    tests = "declared or (start_3 or det_2) and (Clock or Known or Skips) or apply_2 and Clock"
 
-    output = run("pytest -v -k 'declared or (start_3 or det_2) and not Durable'", tmp_path).stdout
+    observed = outcomes_of_suite(f"-k '{tests}'", tmp_path)
 
-    outcomes = re.findall(r"^test_mine\S+ (\w+)", output, re.M)
-    assert outcomes == [
-        "SKIPPED",
-        "FAILED",
-        "PASSED",
-        "XFAIL",
-        "SKIPPED",
-        "SKIPPED",
-        "ERROR",
-        "PASSED",
-    ]
+    assert observed == "PASSED FAILED SKIPPED PASSED XFAIL PASSED SKIPPED PASSED"
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("-k 'Excused and (start_3 or apply_2 or det_2)'", "PASSED XFAIL PASSED"),
+        ("-k 'AnotherMistake and (start_3 or apply_5 or det_2)'", "PASSED SKIPPED FAILED"),
+        ("-n 1 -k '(Clock or Skips) and (start_3 or det_2)'", "PASSED FAILED PASSED SKIPPED"),
+    ],
+)
+def test_only_a_test_that_has_failed_hides_others(options, expected, tmp_path):
+    assert expected == outcomes_of_suite(options, tmp_path)
 
 
 @pytest.mark.parametrize(

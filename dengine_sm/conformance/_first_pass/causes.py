@@ -1,8 +1,13 @@
-"""Lets one check report a cause, and lists the checks that it would spoil as not tested."""
+"""Lets one check report a cause, and lists the checks that it would spoil as not tested.
+
+A check is left out only after pytest has counted that report as a failure, because a suite may skip
+or excuse any test, also from a fixture or a hook.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import attrs
@@ -14,7 +19,7 @@ from dengine_sm.conformance._first_pass.diagnosis import TESTS, Diagnosis, short
 from dengine_sm.conformance._first_pass.histories import History
 from dengine_sm.conformance._first_pass.search import FirstPass
 from dengine_sm.conformance._harness.base_trial import clause_of
-from dengine_sm.conformance._harness.findings import CLAUSES, Finding, failure_text
+from dengine_sm.conformance._harness.findings import CLAUSES, Finding
 from dengine_sm.conformance._harness.skips import IS_BROKEN, not_tested
 from dengine_sm.conformance._harness.subject import HOW_TO_GIVE_EXAMPLES
 from dengine_sm.conformance._harness.trial import Trial
@@ -65,22 +70,15 @@ class Causes:
             if one.parent is item.parent and _variant(one) == _variant(item)
             if (clause := clause_of(one)) in CLAUSES
         }
-        # Another worker of pytest-xdist has another hash seed, and may not find the same.
-        self._may_hand_over = not hasattr(item.config, "workerinput")
+        self._session = item.session
+        # A worker of pytest-xdist is told which tests to run, by their places in the list.
+        self._owns_order = not hasattr(item.config, "workerinput")
         self._first_pass: FirstPass | None = None
         self._found: Finding | None = None
         self._reporter = ""
         """The clause whose test reports that finding."""
-        self._is_reported, self._session = False, item.session
-        item.parent.addfinalizer(self._require_report)
-
-    def _require_report(self) -> None:
-        """Fail if a fixture has skipped the test that should have reported a finding."""
-        if self._found and not (self._is_reported or self._session.shouldfail):
-            text = failure_text(self._found.clause, [self._found], "")
-            name = self._tests[self._reporter].name
-            advice = f"{name} has not run, so no other test has; mark it as skip or xfail."
-            pytest.fail(text.removesuffix("reproduce: ") + advice, pytrace=False)
+        self._has_failed = False
+        """Whether pytest has counted that report as a failure."""
 
     def _is_expected(self, clause: str) -> bool:
         return clause in self._tests and _must_pass(self._tests[clause])
@@ -90,27 +88,36 @@ class Causes:
         if not self._is_expected(clause):
             check()
             return
+        if self._found and not self._has_failed and self._is_before(self._reporter, clause):
+            del self._tests[self._reporter]  # the suite excuses it, so look for another mistake
+            self._first_pass = self._found = None
         if self._first_pass is None:
             self._begin(trial, clause)
-        if self._found is not None:
-            if clause != self._reporter:
-                not_tested(self._found.clause + IS_BROKEN, "fix that first")
-            self._report(trial, self._found)
+        if self._found and clause == self._reporter:
+            self._report(trial, clause, self._found)
             return
+        if self._found and self._has_failed:
+            not_tested(self._found.clause + IS_BROKEN, "fix that first")
         try:
             check()
         except pytest.skip.Exception:
             if not trial.findings:
                 raise
         if trial.findings:
-            self._report(trial, cause := self._cause(trial, clause))
-            if cause.clause not in _SPOIL_NOTHING:
+            self._report(trial, clause, cause := self._cause(trial, clause))
+            if self._found or cause.clause not in _SPOIL_NOTHING:
                 self._found, self._reporter = cause, clause
-        else:
+        elif self._found is None:
             self._qualify_pass(trial, clause)
 
+    def _is_before(self, clause: str, other: str) -> bool:
+        place = self._session.items.index
+        return self._owns_order and bool(place(self._tests[clause]) < place(self._tests[other]))
+
     def _begin(self, trial: Trial, clause: str) -> None:
-        self._first_pass = FirstPass(trial, {*filter(self._is_expected, self._tests)})
+        """Run the first pass, and make the test that reports its finding the next one."""
+        coming = (one for one in self._tests if not self._is_before(one, clause))
+        self._first_pass = FirstPass(trial, {*filter(self._is_expected, coming)})
         # The library applies and saves for a `Machine`, whose own code `MachineTests` calls.
         if trial.logs_effects or self._tests.keys().isdisjoint(_IN_FIRST_PASS):
             return
@@ -119,11 +126,19 @@ class Causes:
         if self._first_pass.tally.commands and found is None:
             trial.properties.append(("exercised", self._first_pass.summary()))
         if found is not None:
-            self._found, self._reporter = found, found.clause if self._may_hand_over else clause
+            trial.findings.clear()
+            self._found, self._reporter = found, found.clause
+            if self._is_before(clause, found.clause):
+                items, reporter = self._session.items, self._tests[found.clause]
+                items.remove(reporter)
+                items.insert(items.index(self._tests[clause]) + 1, reporter)
 
     def _cause(self, trial: Trial, clause: str) -> Finding:
         """Return what the cheap tests find in the history of a check's finding, or else that."""
         finding = next(iter(trial.findings.values()))
+        if self._found:  # its own test has yet to run, perhaps in another worker
+            effect = f"this check has failed too: {finding.what}"
+            return attrs.evolve(self._found, history=(*self._found.history, effect))
         if 0 < len(finding.steps) <= _MOST_STEPS and not (trial.logs_effects or trial.is_key_value):
             history = History([*finding.steps, None])
             if failed := Diagnosis(trial, history, CLAUSES).run([*TESTS]):
@@ -133,7 +148,7 @@ class Causes:
         cause = f", which breaks {finding.clause} in the first place" * bool(finding.clause)
         return attrs.evolve(finding, what=finding.what + cause, clause=clause)
 
-    def _report(self, trial: Trial, finding: Finding) -> None:
+    def _report(self, trial: Trial, clause: str, finding: Finding) -> None:
         machine = trial.unstarted  # also for the finding's source
         if (
             machine is not None
@@ -142,10 +157,13 @@ class Causes:
         ):
             what = f"{finding.what}, with the commands of dengine_sm.kv; {HOW_TO_GIVE_EXAMPLES}"
             finding = attrs.evolve(finding, what=what)
-        self._is_reported = True
+        self._tests[clause].addfinalizer(partial(self._note_outcome, self._session.testsfailed))
         trial.findings.clear()
         trial.keep([finding])
         trial.blame(finding.clause, self._tests[finding.clause])
+
+    def _note_outcome(self, failures_before: int) -> None:
+        self._has_failed = self._found is not None and self._session.testsfailed > failures_before
 
     def _qualify_pass(self, trial: Trial, clause: str) -> None:
         """Give a check the warnings of the first pass; it has no verdict on an empty state."""
