@@ -32,6 +32,7 @@ from typing import IO, Protocol, cast
 import attrs
 
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.file_stamps import Stamp, new_stamp, stamp_of
 from dengine_sm._base.platform import sync_data
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import (
@@ -72,21 +73,27 @@ def checksum_of(directory: Path) -> bytes:
         SnapshotError: the directory holds something else than regular files.
         StorageError: the disk refused.
     """
-    files = []
     with storage_errors(directory, "read the snapshot"):
-        for path in directory.iterdir():
-            if path.name == _METADATA:
-                continue
-            if path.is_symlink() or not path.is_file():
-                raise SnapshotError(f"{path}: expected a regular file", path=path)
-            files.append(_digest(path))
-    return combined_checksum(files)
+        return combined_checksum(map(digest_of, _written_files(directory)))
 
 
-def _digest(path: Path) -> tuple[str, int, bytes]:
+def _written_files(directory: Path) -> list[Path]:
+    paths = [path for path in directory.iterdir() if path.name != _METADATA]
+    for path in paths:
+        if path.is_symlink() or not path.is_file():
+            raise SnapshotError(f"{path}: expected a regular file", path=path)
+    return paths
+
+
+def digest_of(path: Path, copy: IO[bytes] | None = None) -> tuple[str, int, bytes]:
+    """Return a file's item for `combined_checksum`, and write what was hashed into `copy`."""
+    digest = hashlib.sha256()
     with open(path, "rb") as file:
-        digest = hashlib.file_digest(file, "sha256").digest()
-        return path.name, file.tell(), digest
+        while chunk := file.read(_CHUNK_BYTES):
+            digest.update(chunk)
+            if copy is not None:
+                copy.write(chunk)
+        return path.name, file.tell(), digest.digest()
 
 
 def _covered_names(directory: Path, checksum: bytes) -> set[str] | None:
@@ -98,7 +105,7 @@ def _covered_names(directory: Path, checksum: bytes) -> set[str] | None:
     files = []
     for path in paths:
         with suppress(PermissionError):  # another user's; if it is ours, nothing matches
-            files.append(_digest(path))
+            files.append(digest_of(path))
     visible = [file for file in files if not is_clutter(file[0])]
     sizes = range(len(visible) if len(visible) <= _MAX_SEARCHED_FILES else 0)
     for some in chain([files, visible], *(combinations(visible, size) for size in sizes)):
@@ -213,6 +220,46 @@ class PublishedSnapshot:
             raise SnapshotError(str(exc), path=self.directory) from exc
         raise _mismatch(self.directory)
 
+    def copy_to(self, directory: Path) -> None:
+        """Copy its files into an empty directory, and verify them in the same pass.
+
+        Raises:
+            SnapshotError: it is damaged.
+            OSError: the disk refused.
+        """
+        files = []
+        for path in self.files():
+            with open(directory / path.name, "xb") as copy:
+                files.append(digest_of(path, copy))
+        if combined_checksum(one for one in files if one[0] != _METADATA) != self.metadata.checksum:
+            raise _mismatch(self.directory)
+
+
+@attrs.frozen
+class _Staged(PublishedSnapshot):
+    """A snapshot before its publication, when the checksum has to cover every file."""
+
+    stamp: Stamp | None
+
+    def files(self) -> list[Path]:
+        return sorted(self.directory.iterdir())
+
+    def verify(self) -> None:
+        if checksum_of(self.directory) != self.metadata.checksum:
+            raise _mismatch(self.directory)
+
+
+def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> str:
+    """Sync a written snapshot and add its metadata; return its name in a store."""
+    for path in directory.iterdir():
+        sync_path(path)
+    last = metadata.last_included
+    content = [metadata.format, last.term, last.index, metadata.checksum]
+    if sessions := sessions or sessions_in(directory):
+        content = [2, *content, sessions]
+    write_file(directory / _METADATA, encode(content))
+    return f"{last.term:020}-{last.index:020}"
+
 
 def _mismatch(directory: Path) -> SnapshotCorruptionError:
     text = f"{directory}: damaged: it does not match its checksum"
@@ -224,6 +271,8 @@ class SnapshotStore:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self._verified: tuple[bytes, Stamp | None] | None = None
+        """The checksum and stamp of the snapshot that was verified last, for its publication."""
 
     def open(self) -> None:
         """Create the directory, and delete what a crash left unfinished."""
@@ -246,6 +295,31 @@ class SnapshotStore:
             path.mkdir()
         return path
 
+    def stage(self, directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> _Staged:
+        """Put a written snapshot into an empty scratch store, for a trial that verifies it.
+
+        Raises:
+            SnapshotError: it has something else than regular files.
+            StorageError: the disk refused.
+        """
+        with storage_errors(directory, "publish the snapshot"):
+            target = self.directory / _complete(directory, metadata, sessions)
+            stamp = new_stamp(_written_files(directory))
+            os.replace(directory, target)
+        if not isinstance(metadata.checksum, bytes | bytearray):
+            raise _mismatch(directory)
+        found = describe(target)
+        return _Staged(found.metadata, target, found.size_bytes, stamp)
+
+    def note_verified(self, staged: _Staged) -> None:
+        """Spare `publish` and `keep` the reading of a snapshot, unless it changes."""
+        self._verified = staged.metadata.checksum, staged.stamp
+
+    def _is_verified(self, directory: Path, metadata: SnapshotMetadata) -> bool:
+        with suppress(OSError, SnapshotError):
+            return self._verified == (metadata.checksum, stamp_of(_written_files(directory)))
+        return False
+
     def publish(
         self, directory: Path, metadata: SnapshotMetadata, sessions: bytes = b""
     ) -> PublishedSnapshot:
@@ -257,17 +331,13 @@ class SnapshotStore:
             SnapshotError: what is on the disk does not match the checksum.
             StorageError: the disk refused.
         """
-        last = metadata.last_included
-        target = self.directory / f"{last.term:020}-{last.index:020}"
         with storage_errors(directory, "publish the snapshot"):
-            for path in directory.iterdir():
-                sync_path(path)
-            content = [metadata.format, last.term, last.index, metadata.checksum]
-            if sessions := sessions or sessions_in(directory):
-                content = [2, *content, sessions]
-            write_file(directory / _METADATA, encode(content))
-            if checksum_of(directory) != metadata.checksum:
-                raise _mismatch(directory)
+            target = self.directory / _complete(directory, metadata, sessions)
+            if not self._is_verified(directory, metadata):
+                stamp = new_stamp(_written_files(directory))
+                if checksum_of(directory) != metadata.checksum:
+                    raise _mismatch(directory)
+                self._verified = metadata.checksum, stamp
             if target.is_symlink():
                 os.replace(target, _kept_path(target))
             self.remove(target)
@@ -300,7 +370,9 @@ class SnapshotStore:
         """
         for snapshot in self.list():
             try:
-                snapshot.verify()
+                # The last one is always read, because the log is purged up to it.
+                if count == 1 or not self._is_verified(snapshot.directory, snapshot.metadata):
+                    snapshot.verify()
                 count -= 1
             except SnapshotError as exc:
                 logger.warning("this snapshot is not used: %s", exc)

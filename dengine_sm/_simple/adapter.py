@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import in_thread
 from dengine_sm._simple.runner import Runner
 from dengine_sm._simple.thread import Reply
@@ -105,6 +106,12 @@ def begin_query(
     """Queue a query for the thread of a machine, given a method for which `has_thread` holds."""
     runner = handle_query.__self__.runner
     runner.thread.begin(lambda: runner.answer(query) if is_wanted() else None, reply)
+
+
+def loads_verified_copy(machine: object) -> bool:
+    """Tell whether a machine copies a snapshot's one file, and compares the checksum, by itself."""
+    install = getattr(attribute(machine, "apply_snapshot_from_file"), "__func__", None)
+    return install is Adapter.apply_snapshot_from_file
 
 
 def has_thread(handle_query: object) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import shutil
 import sys
 from abc import ABC, abstractmethod
@@ -36,7 +35,7 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import is_full_disk, storage_errors
-from dengine_sm.snapshots import combined_checksum
+from dengine_sm.snapshots import combined_checksum, digest_of
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -219,7 +218,7 @@ class Runner(ABC):
         # With a copy, `sqlite3.connect(path)` cannot change the snapshot or come to depend on it.
         machine, copy = self.machine(), self._root / "loaded"
         with storage_errors(snapshot, "copy"):
-            shutil.copyfile(_saved_file(snapshot, metadata.checksum), copy)
+            _copy_saved_file(snapshot, metadata.checksum, copy)
         self.loaded_format = metadata.format or machine.snapshot_format
         try:
             if (result := machine.load(copy)) is not None:
@@ -242,12 +241,19 @@ class Runner(ABC):
         return SnapshotError(text, path=path)
 
 
-def _saved_file(snapshot: Path, checksum: bytes) -> Path:
-    """Return the file that has the checksum; a version on another base class chose its name."""
-    for path in filter(Path.is_file, snapshot.iterdir()):
-        with suppress(PermissionError), path.open("rb") as file:
-            digest = hashlib.file_digest(file, "sha256").digest()
-            if combined_checksum([(path.name, file.tell(), digest)]) == checksum:
-                return path
+def _copy_saved_file(snapshot: Path, checksum: bytes, copy: Path) -> None:
+    """Copy the file that has the checksum; a version on another base class chose its name."""
+    unverified = copy.with_name("loading")
+    paths = filter(Path.is_file, snapshot.iterdir())
+    try:
+        for path in sorted(paths, key=lambda one: one.name != "state"):
+            found = None
+            with unverified.open("wb") as file, suppress(PermissionError):
+                found = combined_checksum([digest_of(path, file)])
+            if found == checksum:
+                unverified.replace(copy)
+                return
+    finally:
+        unverified.unlink(missing_ok=True)
     text = f"{snapshot}: expected a snapshot of one file that matches its checksum"
     raise SnapshotCorruptionError(text, path=snapshot)

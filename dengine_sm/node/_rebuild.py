@@ -8,13 +8,12 @@ from pathlib import Path
 from typing import NoReturn
 
 from dengine_sm._base.format_names import as_declared, check_readable
-from dengine_sm._base.signatures import attribute
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm._loader.source import MachineSource, format_of, formats_of, install_into
 from dengine_sm._loader.traits import traits_of
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._simple.adapter import loads_verified_copy
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import DataLossError, SnapshotError, StorageFormatError
 from dengine_sm.files import is_full_disk, remove_directory
@@ -81,7 +80,7 @@ async def begin_state(
                     f"{snapshot.directory}: has format {snapshot.metadata.format!r}, "
                     f"{source.name!r} reads {format_of(machine)!r}"
                 )
-            if not _verifies_itself(machine):
+            if not loads_verified_copy(machine):
                 await in_thread(snapshot.verify)
             await _install(machine, snapshot, versions, abilities)
             sessions = await in_thread(sessions_in, snapshot.directory)
@@ -97,12 +96,6 @@ async def begin_state(
     return machine, path, SessionTable(sessions)
 
 
-def _verifies_itself(machine: StateMachine) -> bool:
-    """Tell whether a machine compares the checksum anyway, which can take as long as its `load`."""
-    install = getattr(attribute(machine, "apply_snapshot_from_file"), "__func__", None)
-    return install is Adapter.apply_snapshot_from_file
-
-
 async def _install(
     machine: StateMachine,
     snapshot: PublishedSnapshot,
@@ -113,7 +106,7 @@ async def _install(
     try:
         await install_into(machine, snapshot.metadata, snapshot.directory)
     except Exception as exc:
-        if _verifies_itself(machine):
+        if loads_verified_copy(machine):
             await in_thread(snapshot.verify)  # damage is no fault of the machine's code
         is_reported = isinstance(exc, SnapshotError)
         if versions is None or (is_full_disk(exc) and not is_reported):

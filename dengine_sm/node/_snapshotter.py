@@ -591,8 +591,9 @@ class Snapshotter:
         scratch = await in_thread(self._store.new_directory, "trial")
         try:
             # The trial gets it as a later start would: with its metadata, and at another path.
-            moved = await in_thread(SnapshotStore(scratch).publish, directory, metadata, sessions)
-            await self._trials.check(moved, scratch / "machine", length)
+            moved = await in_thread(SnapshotStore(scratch).stage, directory, metadata, sessions)
+            if await self._trials.check(moved, scratch / "machine", length):
+                self._store.note_verified(moved)
             return await in_thread(self._store.publish, moved.directory, metadata)
         finally:
             await in_thread(remove_directory, scratch)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -24,7 +25,7 @@ from dengine_sm._loader.source import (
     install_into,
     snapshot_into,
 )
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._simple.adapter import Adapter, loads_verified_copy
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import CorruptionError, SnapshotError
 from dengine_sm.files import is_full_disk, make_directory
@@ -68,8 +69,12 @@ class Trials:
         """Whether each machine has a state of its own in its directory; None until it is seen."""
         self._not_checked = ""
 
-    async def check(self, snapshot: PublishedSnapshot, directory: Path, length: int | None) -> None:
-        """Raise `SnapshotError` if a snapshot does not install; warn once if that is unknown."""
+    async def check(self, snapshot: PublishedSnapshot, directory: Path, length: int | None) -> bool:
+        """Verify a snapshot and install it; if no trial is possible, warn once and return False.
+
+        Raises:
+            SnapshotError: it is damaged, or does not install.
+        """
         try:
             if self._is_separate is False:
                 raise NotCheckedError(_ELSEWHERE)
@@ -82,10 +87,13 @@ class Trials:
                 self._not_checked = str(exc)
                 text = "the node could not check that the snapshots of %r install, because %s"
                 logger.warning(text, self._source.name, exc)
+            return False
         except SnapshotError as exc:
+            await in_thread(snapshot.verify)  # damage is no fault of the code that loads
             text = "%s. It is discarded, and the log grows until the code is fixed"
             logger.error(text, exc, exc_info=exc.__cause__)
             raise
+        return True
 
     async def _start_and_compare(self, machine: StateMachine) -> None:
         """See by `len()` whether a new machine has the items of the one in use, or deletes them."""
@@ -117,7 +125,7 @@ async def try_install(
     length: int | None = None,
     writer: StateMachine | None = None,
 ) -> None:
-    """Fill a new machine from a verified snapshot, under a new path that is removed afterwards.
+    """Fill a new machine from a verified copy, under a new path that is removed afterwards.
 
     `writer` is the machine that wrote it, and `length` was its `len()`, if these are known.
 
@@ -180,9 +188,11 @@ async def _install(
             f"it has format {metadata.format!r}, which {own!r} does not list in readable_formats"
         )
     # The machine gets a copy: it may add or change files, as SQLite does when it opens one.
-    make_directory(copy := scratch / "snapshot")
-    for path in await in_thread(snapshot.files):
-        await in_thread(shutil.copyfile, path, copy / path.name)
+    copy = snapshot.directory
+    has_one_file = len(await in_thread(os.listdir, copy)) == 2  # and the metadata
+    if not (has_one_file and loads_verified_copy(machine)):
+        make_directory(copy := scratch / "snapshot")
+        await in_thread(snapshot.copy_to, copy)
     empty_len = await in_thread(length_of, machine)
     await install_into(machine, metadata, copy)
     if (applied := machine.last_applied()) != metadata.last_included:

@@ -1,7 +1,6 @@
 """When a node takes a snapshot, which host takes it, and who is spared a replay."""
 
 import asyncio
-import hashlib
 import multiprocessing
 import os
 import shutil
@@ -22,7 +21,7 @@ from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
-from dengine_sm.snapshots import SnapshotStore
+from dengine_sm.snapshots import SnapshotStore, digest_of
 
 FOR_EVER_S = 3600
 
@@ -500,15 +499,17 @@ async def test_a_start_computes_the_checksum_of_its_snapshot_once(start, tmp_pat
     node = await start("a", Sum, is_shared=False)
     await node.propose(b"add 1")
     await node.stop()
-    files, digest = [], hashlib.file_digest
-    monkeypatch.setattr(
-        hashlib, "file_digest", lambda *args: files.append(args[0]) or digest(*args)
-    )
+    files = []
+    for module in ("snapshots", "_simple.runner"):
+        monkeypatch.setattr(
+            f"dengine_sm.{module}.digest_of",
+            lambda *args: files.append(args[0]) or digest_of(*args),
+        )
 
     await node.start()
     await core_of(node).snapshotter._forget_damaged()
 
-    assert sum(one.name.endswith("/state") for one in files) == 1
+    assert sum(one.name == "state" for one in files) == 1
 
 
 async def test_a_damaged_snapshot_of_an_earlier_version_is_no_failure_to_load(start, tmp_path):
