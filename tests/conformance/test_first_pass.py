@@ -154,6 +154,7 @@ def test_the_readme_shows_the_one_finding_of_its_class(tmp_path):
     assert (finished.returncode, finished.stdout.count("\n") < 45) == (1, True)
     clauses = {one["clause"]: one for one in result["clauses"]}
     assert [name for name, one in clauses.items() for _ in one["findings"]] == ["APPLY-5"]
+    assert "test_start" not in clauses["APPLY-5"]["reproduce"]
     assert clauses["SNAP-2"]["not_tested"][0]["what"] == "APPLY-5 is broken"
     assert "--command=5 --command=x --query=total" in clauses["APPLY-5"]["reproduce"]
 

@@ -1,7 +1,7 @@
 """Lets one check report a cause, and lists the checks that it would spoil as not tested.
 
-A check is left out only after pytest has counted that report as a failure, because a suite may skip
-or excuse any test, also from a fixture or a hook.
+In an author's suite, that happens only after pytest has counted the report as a failure, because
+the suite may skip or excuse any test, also from a fixture or a hook.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class Causes:
         if self._found and clause == self._reporter:
             self._report(trial, clause, self._found)
             return
-        if self._found and self._has_failed:
+        if self._found and (self._has_failed or self._is_next_in_own_class(clause)):
             not_tested(self._found.clause + IS_BROKEN, "fix that first")
         try:
             check()
@@ -113,6 +113,12 @@ class Causes:
     def _is_before(self, clause: str, other: str) -> bool:
         place = self._session.items.index
         return self._owns_order and bool(place(self._tests[clause]) < place(self._tests[other]))
+
+    def _is_next_in_own_class(self, clause: str) -> bool:
+        """Tell whether the report follows in the command's class, where no author skips it."""
+        test: Any = self._tests[clause]
+        is_own = test.cls.__module__ == "dengine_sm.conformance.test_backend"
+        return is_own and self._is_before(clause, self._reporter)
 
     def _begin(self, trial: Trial, clause: str) -> None:
         """Run the first pass, and make the test that reports its finding the next one."""
@@ -138,7 +144,8 @@ class Causes:
         finding = next(iter(trial.findings.values()))
         if self._found:  # its own test has yet to run, perhaps in another worker
             effect = f"this check has failed too: {finding.what}"
-            return attrs.evolve(self._found, history=(*self._found.history, effect))
+            more = [effect] if finding.what != self._found.what else []
+            return attrs.evolve(self._found, history=(*self._found.history, *more))
         if 0 < len(finding.steps) <= _MOST_STEPS and not (trial.logs_effects or trial.is_key_value):
             history = History([*finding.steps, None])
             if failed := Diagnosis(trial, history, CLAUSES).run([*TESTS]):
