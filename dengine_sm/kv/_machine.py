@@ -294,6 +294,12 @@ class KeyValueStateMachine(MachineOnEngine):
             for field in attrs.fields(Limits)
             if (value := getattr(wanted, field.name)) is not None
         }
+        if problems := [
+            f"state_machine.options.{name}: expected 1 to 2**63 - 1, observed {value!r}"
+            for name, value in changes.items()
+            if not 0 < value < 1 << 63
+        ]:
+            raise ConfigError("; ".join(problems), problems=problems)
         longest = self._engine.max_key_bytes
         if longest is not None:
             longest -= _KEY_OVERHEAD_BYTES

@@ -16,6 +16,7 @@ from support.effort import EFFORT
 from support.nodes import JournalEngine, node_on, source_of
 from support.variants import usually
 
+from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.contract import ApplyResult, Survives
 from dengine_sm.errors import (
     CommitLogError,
@@ -27,7 +28,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.kv import CompareAndSwap, KeyValueStateMachine, Put, encode_command
 from dengine_sm.log._embedded.writer import FileLog
-from dengine_sm.node import Node
+from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._machine_manager import MachineSource
 from dengine_sm.snapshots import SnapshotStore
@@ -338,6 +339,15 @@ async def test_limits_are_in_the_log_and_bind_every_backend(tmp_path: Path) -> N
         assert not (await node.propose(put(b"k" * 40))).succeeded
     async with node_on(tmp_path / "first", "file") as node:
         assert not (await node.propose(put(b"k" * 40))).succeeded
+
+
+@pytest.mark.parametrize(("name", "value"), [("history_bytes", 0), ("max_sessions", 1 << 63)])
+async def test_a_limit_out_of_range_is_named(tmp_path: Path, name: str, value: int) -> None:
+    section = StateMachineSection(options={name: value})
+    config = NodeConfig(node=NodeSection(data_dir=tmp_path), state_machine=section)
+
+    with pytest.raises(ConfigError, match=rf"^state_machine.options.{name}: expected 1 to 2"):
+        await NodeBuilder(config).build().start()
 
 
 async def test_a_backend_that_refuses_the_limits_leaves_the_old_state(tmp_path: Path) -> None:
