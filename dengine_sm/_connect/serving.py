@@ -118,6 +118,7 @@ class NodeRunner:
             is_service=bool(directory.host),
             processes=self._processes,
             history=hosting.retention,
+            history_version=directory.history_version,
             new_history=hosting.new_retention,
             keep_history=directory.store_history,
             check_server=lambda: check_server(node),

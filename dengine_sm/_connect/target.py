@@ -212,6 +212,13 @@ class Directory:
         except OSError:
             return 0
 
+    def history_version(self) -> int:
+        """Return a number that changes when a retention is stored, or a process joins or leaves."""
+        try:
+            return (self.path / _PRIVATE).stat().st_mtime_ns
+        except OSError:
+            return 0
+
     def stored_history(self) -> HistorySection:
         """Return the retention that was deployed last."""
         return covering(*(_retention_in(self.path / _PRIVATE / name) for name in _RETENTION_FILES))

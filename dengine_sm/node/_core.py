@@ -181,6 +181,7 @@ class NodeCore:
             self._store,
             min_log_bytes=self.config.snapshot.min_log_bytes,
             history=self._history,
+            history_version=self.role.history_version,
             new_history=self.role.new_history,
             is_visitor=self.role.is_visitor,
         )

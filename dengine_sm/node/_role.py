@@ -48,6 +48,8 @@ class Role:
     """The processes that share the node through `connect`, for the machine's evaluator."""
     history: Callable[[], HistorySection] | None = None
     """Returns what is retained, in place of the configured `[history]`."""
+    history_version: Callable[[], object] = lambda: None
+    """Returns a value that changes with `history`, and is cheaper to get."""
     new_history: Callable[[], HistorySection | None] = lambda: None
     """Returns the retention that is being deployed, if any; a full store cannot record it."""
     keep_history: Callable[[HistorySection], None] = lambda history: None

@@ -52,8 +52,8 @@ from dengine_sm.storage._machine import damage_in
 
 _POLL_S = 0.5
 _RETRY_S = 30.0
-_IDLE_RETENTION_S = 10.0
-"""Reading the retention opens files, so a node without writes does it only this often."""
+_RETENTION_S = 10.0
+"""The poll reads the retention this often without a sign of a change, as after a worker's kill."""
 _PER_AGE = 4
 """Snapshots within the retained time, if little is written; older history goes only with one."""
 _SMALL_BYTES = 1 << 20
@@ -86,6 +86,7 @@ class Snapshotter:
         min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
             size of that snapshot, so that the cost stays in proportion to what is written.
         history: returns what is retained.
+        history_version: as in `Role`.
         new_history: as in `Role`.
         is_visitor: whether the node keeps all history of a shared log, except in a purge. It
             publishes the state of a custom machine only on request, since its code may be edited.
@@ -101,6 +102,7 @@ class Snapshotter:
         *,
         min_log_bytes: int,
         history: Callable[[], HistorySection],
+        history_version: Callable[[], object] = lambda: None,
         new_history: Callable[[], HistorySection | None] = lambda: None,
         is_visitor: bool = False,
     ) -> None:
@@ -112,8 +114,9 @@ class Snapshotter:
         self.purgeable: Callable[[int], int] = lambda index: index
         """Returns how far the log may be purged, of the entries up to an index."""
         self._history, self._new_history = history, new_history
-        self._max_age = 0, 0.0, 0.0
-        """The log's last index when the retained time was read, when that was, and its value."""
+        self._history_version = history_version
+        self._polled: tuple[object, float, HistorySection] = None, -math.inf, HistorySection()
+        """The version of `history` that the poll has read, when that was, and its value."""
         self._purges = 0
         """How many blocks of `least_history` are running."""
         if (retaining := abilities.retention) is not None:
@@ -355,11 +358,14 @@ class Snapshotter:
 
     def retention(self) -> HistorySection:
         """Return the limits of the history that apply now."""
+        return self._retention_for(self._history)
+
+    def _retention_for(self, history: Callable[[], HistorySection]) -> HistorySection:
         if self._purges:
             return HistorySection()
         if self._stored is None:
-            return self._history()
-        return covering(self._history(), HistorySection(*self._stored.retention[1:]))
+            return history()
+        return covering(history(), HistorySection(*self._stored.retention[1:]))
 
     def _wanted(self, stored: HistorySection) -> Wanted:
         """Return what a full store has to keep, given the retention that its log stores."""
@@ -389,10 +395,14 @@ class Snapshotter:
         return False
 
     def _max_age_s(self) -> float:
-        index, now_s = self._log.last_log_id.index, time.monotonic()
-        if index != self._max_age[0] or now_s > self._max_age[1] + _IDLE_RETENTION_S:
-            self._max_age = index, now_s, self.retention().max_age_s
-        return self._max_age[2]
+        return self._retention_for(self._polled_history).max_age_s
+
+    def _polled_history(self) -> HistorySection:
+        """Avoid opening files: beside a busy thread, each system call stalls the loop for 5 ms."""
+        version, now_s = self._history_version(), time.monotonic()
+        if version != self._polled[0] or now_s > self._polled[1] + _RETENTION_S:
+            self._polled = version, now_s, self._history()
+        return self._polled[2]
 
     async def take(self, *, is_alone: bool = False) -> PublishedSnapshot:
         """Take a snapshot now; of a shared log at its next mark, so that all nodes take the same.
