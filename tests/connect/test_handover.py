@@ -197,7 +197,7 @@ def test_the_last_worker_of_a_host_saves_unless_the_first_has_replayed(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", ["data", "url"])
+@pytest.mark.parametrize("place", ["data", pytest.param("url", marks=pytest.mark.exhaustive)])
 def test_old_workers_serve_on_if_a_new_one_cannot_load(request, place, opened, machine, upgraded):
     class Broken(upgraded):
         def load(self, path):

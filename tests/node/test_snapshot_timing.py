@@ -418,7 +418,9 @@ async def test_hosts_that_stop_at_once_leave_a_snapshot(start, machine):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
+@pytest.mark.parametrize(
+    "survives", [pytest.param(Survives.NOTHING, marks=pytest.mark.exhaustive), Survives.KILL]
+)
 async def test_new_nodes_apply_no_old_command_while_an_old_node_is_live(start, survives):
     def refuse(self, entry):
         assert entry.format == "wallet/2"
