@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import selectors
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -13,8 +12,9 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from dengine_sm._base.greenlets import separate_loops, stay_in
+from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.loop_guard import running_loop, settle
+from dengine_sm._base.selector import new_selector
 from dengine_sm._base.threads import Worker
 from dengine_sm.errors import ClientError
 
@@ -26,25 +26,11 @@ _CLEANUP_S = 2.0
 """The coroutines of a user have so long to end after they were cancelled."""
 
 
-def _selector_of_this_process() -> selectors.BaseSelector:
-    """Return a selector that never wakes its loop in a forked child."""
-    pid = os.getpid()
-
-    # Defined here, because gevent may replace the base class after this module is imported.
-    class Selector(selectors.DefaultSelector):
-        def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-            events = super().select(timeout)
-            stay_in(pid)
-            return events
-
-    return Selector()
-
-
 class _BaseLoop(asyncio.SelectorEventLoop):
     """Does without Python's thread pool, which refuses work once the main thread has ended."""
 
-    def __init__(self) -> None:
-        super().__init__(_selector_of_this_process())
+    def __init__(self, *, skips_polls: bool) -> None:
+        super().__init__(new_selector(skips_polls=skips_polls))
         self.pool = Worker("dengine_sm pool", most_threads=32)
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]  # passes all on
@@ -57,7 +43,7 @@ class _UserLoop(_BaseLoop):
     """Runs a user's coroutines in a thread of its own, where they may block."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(skips_polls=False)
         self._ended = asyncio.Event()
         self._runner = threading.Thread(target=self._serve, name="dengine-sm-loop", daemon=True)
         self._runner.start()
@@ -78,7 +64,9 @@ class _UserLoop(_BaseLoop):
 class _EventLoop(_BaseLoop):
     """Runs the library's own coroutines."""
 
-    user_loop: _UserLoop | None = None
+    def __init__(self) -> None:
+        super().__init__(skips_polls=True)
+        self.user_loop: _UserLoop | None = None
 
     def close(self) -> None:
         super().close()

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.greenlets import is_patched, stay_in
-from dengine_sm._base.loop_guard import settle
+from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.short_traceback import one_line
 from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
 
@@ -21,6 +21,9 @@ Reply: TypeAlias = Callable[[Any], object]
 """Gets what a function has returned or raised. It must neither block nor raise."""
 OWNER = ContextVar[object]("owner", default=None)
 """Identifies the host of the machines that are started in this context; `connect` sets it."""
+
+_BRIEF_S = 0.001
+"""Our own event loops block so long for an outcome: waking a loop costs more than most calls."""
 
 
 class _Current(threading.local):
@@ -105,25 +108,29 @@ class MachineThread:
     async def run(self, function: Callable[[], T]) -> T:
         """Wait for the thread, also when cancelled: the caller may delete its files (SNAP-5)."""
         loop = asyncio.get_running_loop()
-        done: asyncio.Future[None] = loop.create_future()
-        outcomes: list[T] = []
-
-        def finish(outcome: T) -> None:
-            outcomes.append(outcome)
-            settle([done], None)
+        outcomes: queue.SimpleQueue[T] = queue.SimpleQueue()
+        may_block = is_own_thread()
+        done, is_awaited = asyncio.Event(), not may_block
 
         def reply(outcome: T) -> None:
-            with suppress(RuntimeError):  # the event loop is closed
-                loop.call_soon_threadsafe(finish, outcome)
+            outcomes.put(outcome)
+            if is_awaited:
+                with suppress(RuntimeError):  # the event loop is closed
+                    loop.call_soon_threadsafe(done.set)
 
         self.begin(function, reply)
+        if may_block:
+            with suppress(queue.Empty):  # put back, because the outcome may be this very error
+                outcomes.put(outcomes.get(timeout=_BRIEF_S))
+            is_awaited = True  # before the check, so that a later reply wakes the loop
+            if not outcomes.empty():
+                return _result(outcomes.get())
         try:
-            await done
+            await done.wait()
         except asyncio.CancelledError:
-            if not outcomes:
-                await (done := loop.create_future())
+            await done.wait()
             raise
-        return _result(outcomes.pop())
+        return _result(outcomes.get())
 
     @staticmethod
     def _serve(

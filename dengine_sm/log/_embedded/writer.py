@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import os
+import sys
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
@@ -330,10 +331,14 @@ class FileLog:
         """Sync the frame just written and note its end; a failure ends all writing."""
         synced = pack_synced(segment.first_index, end)
         try:
-            began_s = time.perf_counter()
+            began_s, began_cpu_s = time.perf_counter(), time.process_time()
             sync_data(self._fd)
             self._sync_s = time.perf_counter() - began_s
             self.syncs.add(self._sync_s)
+            if self._sync_s >= _BRIEF_S and time.process_time() - began_cpu_s >= _BRIEF_S:
+                # Another thread has computed, so the time includes a wait for the GIL. Handing
+                # the sync to the worker would cost the event loop more such waits than these two.
+                self._sync_s -= 2 * sys.getswitchinterval()
             segment.note_frame(offset, end, count)
             os.pwrite(self._synced_fd, synced, 0)
             self._synced = synced

@@ -1,0 +1,50 @@
+"""The selector of the event loops that this library creates."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import time
+
+from dengine_sm._base.greenlets import stay_in
+
+_UNPOLLED_TURNS, _UNPOLLED_S = 8, 0.1
+"""A loop that has work polls its sockets when it reaches either limit, and after a long turn."""
+_SHORT_TURN_S = 0.001
+"""In CPU time, because a turn may have spent most of its time waiting for the GIL."""
+
+
+def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
+    """Return a selector that never wakes its loop in a forked child.
+
+    Args:
+        skips_polls: asyncio polls before each turn, also where one coroutine only passes a command
+            to the next. A poll releases the GIL, which a busy thread then keeps for a whole switch
+            interval. With this, a few short turns share one poll.
+    """
+    pid = os.getpid()
+
+    # Defined here, because gevent may replace the base class after this module is imported.
+    class Selector(selectors.DefaultSelector):
+        _turns_left, _polled_s, _cpu_s = 0, 0.0, 0.0
+
+        def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+            if timeout == 0 and self._may_skip():
+                self._turns_left -= 1
+                events = []
+            else:
+                events = super().select(timeout)
+                self._turns_left = _UNPOLLED_TURNS if skips_polls else 0
+                self._polled_s = time.monotonic()
+            stay_in(pid)
+            return events
+
+        def _may_skip(self) -> bool:
+            if not self._turns_left or (since_s := time.monotonic() - self._polled_s) > _UNPOLLED_S:
+                return False
+            if since_s < _SHORT_TURN_S:  # this saves the system call for the CPU time
+                return True
+            before_s, self._cpu_s = self._cpu_s, time.thread_time()
+            return self._cpu_s - before_s < _SHORT_TURN_S
+
+    return Selector()
