@@ -201,6 +201,11 @@ class Stream:
             self.connection.widen(self, WINDOW - self._queued)
         return message
 
+    @property
+    def has_message(self) -> bool:
+        """Whether the next message has arrived, so that iterating returns it at once."""
+        return bool(self._messages)
+
     def check_open(self) -> None:
         """Raise what the call ended with."""
         if self.error is not None:

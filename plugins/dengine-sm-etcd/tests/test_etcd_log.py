@@ -14,6 +14,7 @@ from functools import partial
 import pytest
 from etcd_machinery import ask, fill, read_to, skip_without_etcd, until
 from support.cli import cli, cli_async
+from support.polling import until_async
 from support.ports import reserved_ports
 
 from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig
@@ -69,6 +70,20 @@ async def test_a_key_is_stored_once_across_pages_and_never_after_a_trim(etcd):
                 await ask(call, Place(127))
         assert [*followed.items()][128:] == [*(await read_to(two, 140, Place(128))).items()]
         assert await ask(two.tail, Place(3, followed[3])) == 140
+
+
+async def test_one_read_returns_all_records_that_have_arrived(etcd):
+    async with etcd.opened() as store:
+        reading = asyncio.ensure_future(read_to(store, 1))
+        await until_async(lambda: store._watch)
+        await fill(store, [1])
+        await reading
+        call = store._watch.call
+        for waiting, key in enumerate([2, 3, 4], 1):
+            await fill(store, [key])
+            await until_async(lambda count=waiting: len(call._messages) >= count)
+
+        assert [one.tag for one in await store.read(Place(1, 1))] == [2, 3, 4]
 
 
 async def test_readers_need_no_history(etcd):

@@ -96,7 +96,7 @@ class _Watch:
                 self._has_own_id = response.watch_id == _WATCH_ID
                 if not self._collect(response.events, records):
                     break
-                if records:
+                if records and not self.call.has_message:  # flow control limits how many wait
                     return records
         self.call.cancel()
         return records
