@@ -34,6 +34,19 @@ def test_an_idle_reader_polls_once_a_second_unless_it_gets_no_notifications(has_
     assert sum(105 <= one < 115 for one in times_s) == pytest.approx(polls, abs=1)
 
 
+def test_appends_take_the_place_of_polls_unless_one_stalls_or_the_node_hurries():
+    schedule = PollSchedule()
+    schedule.note_records(100, is_foreign=True)
+    schedule.begin_append(100)
+    assert schedule.pause_s(100, has_sessions=True) == pytest.approx(0.03)
+
+    schedule.end_append(100.002)
+    assert schedule.pause_s(100.002, has_sessions=True) == pytest.approx(0.005)
+
+    schedule.hurry(100.002)
+    assert schedule.pause_s(100.002, has_sessions=True) <= 0
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("loses_listener", [False, True])
 async def test_a_notification_wakes_a_reader_that_would_never_poll(

@@ -12,6 +12,8 @@ _HURRIED_S, _CONTENDED_S = 0.03, 0.25
 """For how long `hurry`, and a record of another node, have an effect."""
 _HURRIED_POLL_S, _CONTENDED_POLL_S = 0.001, 0.01
 """The least time between the beginnings of two polls; a busy log is read in batches."""
+_APPENDING_S, _APPENDED_S = 0.03, 0.005
+"""On a busy log, a poll waits so long for the answer to an append, and then for the next append."""
 _FIRST_PAUSE_S, _POOLED_PAUSE_S, _IDLE_PAUSE_S = 0.03, 0.1, 1.0
 
 
@@ -20,7 +22,7 @@ class PollSchedule:
 
     def __init__(self) -> None:
         self._began_s = self._ended_s = self._record_s = 0.0
-        self._hurried_until_s = self._contended_until_s = -math.inf
+        self._hurried_until_s = self._contended_until_s = self._deferred_until_s = -math.inf
 
     def hurry(self, now_s: float) -> None:
         """Note that the node waits for a record of another."""
@@ -31,6 +33,14 @@ class PollSchedule:
         self._record_s = now_s
         if is_foreign:
             self._contended_until_s = now_s + _CONTENDED_S
+
+    def begin_append(self, now_s: float) -> None:
+        """Note an append. Its answer has the records before it, which saves a poll and its sync."""
+        self._deferred_until_s = now_s + _APPENDING_S
+
+    def end_append(self, now_s: float) -> None:
+        """Note that an append has ended."""
+        self._deferred_until_s = now_s + _APPENDED_S
 
     def begin_poll(self, now_s: float) -> bool:
         """Note a poll; return whether it should wait on the server, since more records are likely.
@@ -49,7 +59,7 @@ class PollSchedule:
         if now_s < self._hurried_until_s:
             return self._began_s + _HURRIED_POLL_S - now_s
         if now_s < self._contended_until_s and has_sessions:
-            return self._began_s + _CONTENDED_POLL_S - now_s
+            return max(self._began_s + _CONTENDED_POLL_S, self._deferred_until_s) - now_s
         # The pauses grow, since a record without a notification may be slow to commit.
         since_s = max(self._ended_s, self._record_s)
         pause_s = max(_FIRST_PAUSE_S, 3 * (since_s - self._record_s))

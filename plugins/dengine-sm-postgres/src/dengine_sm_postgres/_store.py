@@ -175,7 +175,11 @@ class PostgresStore:
     async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
         """Store a record, and fetch those before it in the same round trip."""
         self._own_keys.append(key)
-        return await self._call(_APPEND, after, key, kind, data, own=data)
+        self._schedule.begin_append(time.monotonic())
+        try:
+            return await self._call(_APPEND, after, key, kind, data, own=data)
+        finally:
+            self._schedule.end_append(time.monotonic())
 
     async def tail(self, after: Place) -> int:
         """Return the last position, confirmed by the synchronous standbys."""
