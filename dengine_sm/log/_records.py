@@ -99,6 +99,10 @@ class Position:
     lead_ms: int = 0
     """How far the servers' wall clock is ahead of the latest elapsed time there may be."""
 
+    def at(self, sequence: int) -> Position:
+        """Return the same counts at another record."""
+        return Position(sequence, self.index, self.time_ms, self.elapsed_ms, self.lead_ms)
+
 
 class Retention(NamedTuple):
     """The retention that a service has set; of several, the greatest is the newest."""
@@ -361,7 +365,7 @@ class RecordDecoder:
                 self._is_next_extra = True
                 self._read_mark(items).precedes_version = True
             self.read_bytes += len(record.data) + _STORED_BYTES
-            self.position = attrs.evolve(self.position, sequence=record.position)
+            self.position = self.position.at(record.position)
             match record.kind:
                 case "log" if record.data:
                     if committed := self._read_commands(record):

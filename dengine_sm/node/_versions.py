@@ -75,8 +75,9 @@ class Versions:
         """The version of the next entry. A log that records none has that of the code."""
         if self._known is not None:
             return self._known
-        named = None if self.is_foreign else self._named()
-        return next(one for one in (named, self._recorded, self.own) if one is not None)
+        if (named := self._named()) is not None and (named == self.own or not self.is_foreign):
+            return named
+        return self.own if self._recorded is None else self._recorded
 
     @property
     def is_own(self) -> bool:

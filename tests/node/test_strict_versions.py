@@ -115,7 +115,7 @@ def test_only_an_entry_that_changes_the_version_closes_sessions(second, expected
         table = SessionTable(table.pack())  # as after a snapshot
         _, verdicts = table.admit(EntryBlock.of([Entry(index, 1, 0, 0, data)]))
 
-    assert [one.kind for one in verdicts] == [expected]
+    assert [kind for *_, kind in verdicts] == [expected]
 
 
 @pytest.mark.slow
