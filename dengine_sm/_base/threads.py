@@ -7,6 +7,7 @@ import inspect
 import os
 import queue
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -17,7 +18,7 @@ from dengine_sm._base.library_errors import raise_catchable
 T = TypeVar("T")
 
 _USUAL_THREADS, _MOST_THREADS = 4, 256
-_WAIT_S = 0.05
+_WAIT_S, _QUICK_S = 0.05, 0.005
 _QUERY = "dengine-sm-query"
 
 
@@ -138,18 +139,40 @@ class QueryThreads:
     """Runs users' queries, for any event loop.
 
     A query may take any time, so it gets no thread of the loop's pool, which others need; and one
-    that has to wait for slow ones gets another thread.
+    that has to wait for slow ones gets another thread. A burst of quick ones would gain nothing.
     """
 
     def __init__(self) -> None:
         self._worker = Worker(_QUERY, _USUAL_THREADS)
         self._lock, self._is_closed = threading.Lock(), False
+        self._mean_s = self._finished_s = 0.0
+        """How long recent queries took, and when the last one ended; estimates need no lock."""
 
     async def run(self, query: Callable[[], T]) -> T:
         """Run a function; it goes on when the caller is cancelled."""
+        began_s: float | None = None
+
+        def timed() -> T:
+            nonlocal began_s
+            began_s = time.monotonic()
+            try:
+                return query()
+            finally:
+                self._finished_s = time.monotonic()
+                self._mean_s += (min(self._finished_s - began_s, _WAIT_S) - self._mean_s) / 32
+
+        def unblock() -> None:
+            if began_s is not None:
+                return
+            if self._mean_s < _QUICK_S and time.monotonic() - self._finished_s < _WAIT_S:
+                loop.call_later(_WAIT_S, unblock)
+            else:
+                self._worker.unblock(_MOST_THREADS)
+
+        loop = asyncio.get_running_loop()
         with self._lock:
-            result = in_daemon(query, _QUERY) if self._is_closed else self._worker.run(query)
-        timer = result.get_loop().call_later(_WAIT_S, self._worker.unblock, _MOST_THREADS)
+            result = in_daemon(timed, _QUERY) if self._is_closed else self._worker.run(timed)
+        timer = loop.call_later(_WAIT_S, unblock)
         try:
             return await result
         finally:
