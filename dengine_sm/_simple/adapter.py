@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from dengine_sm._base.loop_guard import settle
 from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import in_thread
 from dengine_sm._simple.runner import Runner
@@ -15,6 +17,8 @@ from dengine_sm._simple.thread import Reply
 from dengine_sm.contract import ApplyResult, BaseStateMachine, Entry, LogId, SnapshotMetadata
 from dengine_sm.errors import QueryError
 from dengine_sm.snapshots import checksum_of
+
+T = TypeVar("T")
 
 
 class Adapter(BaseStateMachine):
@@ -112,6 +116,19 @@ def loads_verified_copy(machine: object) -> bool:
     """Tell whether a machine copies a snapshot's one file, and compares the checksum, by itself."""
     install = getattr(attribute(machine, "apply_snapshot_from_file"), "__func__", None)
     return install is Adapter.apply_snapshot_from_file
+
+
+async def run_in_thread(handle_query: Any, read: Callable[[], T]) -> T:
+    """Read in the thread of such a machine. A cancelled read is skipped, or left to itself."""
+    loop = asyncio.get_running_loop()
+    done: asyncio.Future[T] = loop.create_future()
+
+    def reply(outcome: object) -> None:
+        with suppress(RuntimeError):  # the event loop is closed
+            loop.call_soon_threadsafe(settle, [done], outcome)
+
+    handle_query.__self__.runner.thread.begin(lambda: None if done.done() else read(), reply)
+    return await done
 
 
 def has_thread(handle_query: object) -> bool:

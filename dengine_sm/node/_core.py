@@ -85,6 +85,7 @@ from dengine_sm.node._shipped import Shipped
 from dengine_sm.node._snapshotter import Snapshotter
 from dengine_sm.node._start_checks import open_directory
 from dengine_sm.node._upgrade import Upgrade
+from dengine_sm.node._watched_queries import WatchedQueries
 from dengine_sm.snapshots import SnapshotStore
 
 _FINISH_S = 15.0
@@ -171,6 +172,7 @@ class NodeCore:
         )
         self.applier.on_applied = self.role.on_applied and partial(self.role.on_applied, self.log)
         self.reads = Reads(self.manager, self.applier, self.log_abilities, self.running, self.clock)
+        self.watched_queries = WatchedQueries(self.reads, self.applier, self.running)
         self._upgrade: Upgrade | None = None
         self.last_snapshot: LastSnapshot | None = None
         self.snapshotter = Snapshotter(

@@ -16,7 +16,7 @@ from dengine_sm._base.loop_guard import require_loop, running_loop, settle
 from dengine_sm._base.signatures import class_of
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._loader.capabilities import Capabilities
-from dengine_sm._simple.adapter import begin_query, has_thread
+from dengine_sm._simple.adapter import begin_query, has_thread, run_in_thread
 from dengine_sm._simple.thread import Reply
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import (
@@ -67,6 +67,21 @@ def contained(query: Callable[[A], T], argument: A) -> T:
         if isinstance(exc, Exception) and not isinstance(exc, StopIteration):
             raise
         raise _query_error(exc) from exc
+
+
+def answer_of(query: bytes, can: Capabilities) -> bytes:
+    """Ask a custom machine in this thread, and check its answer."""
+    try:
+        answer: object = can.handle_query(query)
+    except (QueryError, StorageError, NotRunningError, UnsupportedError):
+        raise
+    except Exception as exc:
+        raise _query_error(exc) from exc
+    if not isinstance(answer, bytes | bytearray | memoryview):
+        name, observed = class_of(can.machine).__name__, type(answer).__name__
+        text = f"{name}.handle_query breaks READ-5: expected bytes, observed {observed}"
+        raise ContractViolationError(text, name=name)
+    return bytes(answer)
 
 
 def _query_error(error: BaseException) -> QueryError:
@@ -178,20 +193,12 @@ class Reads:
 
     async def query_bytes(self, consistency: ReadConsistency, query: bytes) -> bytes:
         """Return a custom machine's answer to a query; see `Node.query_bytes`."""
+        return await self.run_queries(consistency, partial(answer_of, query))
 
-        def read(can: Capabilities) -> bytes:
-            try:
-                answer: object = can.handle_query(query)
-            except (QueryError, StorageError, NotRunningError, UnsupportedError):
-                raise
-            except Exception as exc:
-                raise _query_error(exc) from exc
-            if not isinstance(answer, bytes | bytearray | memoryview):
-                name, observed = class_of(can.machine).__name__, type(answer).__name__
-                text = f"{name}.handle_query breaks READ-5: expected bytes, observed {observed}"
-                raise ContractViolationError(text, name=name)
-            return bytes(answer)
-
+    async def run_queries(
+        self, consistency: ReadConsistency, read: Callable[[Capabilities], T]
+    ) -> T:
+        """Run a function that asks a custom machine, on no older state than an earlier one saw."""
         if self._has_gone_back():
             consistency = ReadConsistency.LINEARIZABLE
         return await self.run(consistency, read, is_query=True)
@@ -351,6 +358,8 @@ class Reads:
 
     async def _query(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
         """Run a user's query at the present time."""
+        if has_thread(can.handle_query):
+            return await run_in_thread(can.handle_query, partial(contained, read, can))
         context = copy_context()
         context.run(PRESENT.set, self._clock.present())
         timed = self._manager.timer.read

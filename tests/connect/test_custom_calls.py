@@ -242,6 +242,11 @@ def test_closing_lets_a_call_finish(data, gated, opened, caller, call, expected)
 
 
 @pytest.mark.parametrize("watcher", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize(
+    "where",
+    ["data", pytest.param("url", marks=[pytest.mark.slow, pytest.mark.exhaustive])],
+    indirect=True,
+)
 def test_a_watch_yields_each_new_answer_and_outlasts_a_takeover(where, gated, opened, watcher):
     workers = [opened(gated, where), opened(gated, where)]
     writer, answers = workers[1 - watcher], workers[watcher].watch(b"total")

@@ -78,6 +78,8 @@ def test_a_takeover_loses_nothing_and_a_watch_does_not_wait(url, opened, monkeyp
     host.close()
 
     assert [one.query(b"total") for one in workers] == [b"1", b"1"]
+    workers[0].execute(b"add 1")
+    assert [*map(next, watches)] == [b"2", b"2"]
 
 
 async def test_a_state_that_is_reopened_after_a_full_disk_does_not_go_back(url, monkeypatch):

@@ -1,0 +1,188 @@
+"""Asks a custom machine all watched queries after each commit, in one visit to its thread.
+
+The node cannot tell what a query reads. Equal queries are asked once, and a watch is woken only if
+its answer has changed. A watch that is not waiting costs nothing, and skips to the present answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict, deque
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from typing import TypeAlias
+
+import attrs
+
+from dengine_sm._base.loop_guard import settle
+from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._simple.adapter import has_thread
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.errors import DEngineError, QueryError
+from dengine_sm.node._applier import Applier
+from dengine_sm.node._reads import Reads, answer_of
+
+Answer: TypeAlias = bytes | str
+"""The machine's answer, or the text of its `QueryError`."""
+
+_VISIT_S = 0.01
+"""A visit begins no query after this time, so that commands get their turn."""
+_MOST_VISITS = 16
+"""So many slow queries run at once, unless the machine has only one thread."""
+
+
+@attrs.define(eq=False)
+class _Watch:
+    answer: Answer | None
+    index: int
+    """The answer covers at least this entry."""
+    changed: asyncio.Future[Answer | None]
+    """Gets another answer, or None if the visit has failed."""
+
+
+class WatchedQueries:
+    """The watches of one run of a node. Other threads use only `_due` and `_answered`."""
+
+    def __init__(self, reads: Reads, applier: Applier, running: Callable[[], Capabilities]) -> None:
+        self._reads, self._applier, self._running = reads, applier, running
+        self._waiting: dict[bytes, set[_Watch]] = {}
+        self._asked: dict[bytes, tuple[int, set[_Watch]]] = {}
+        """Each query under way, with the index and the watches at its start.
+
+        A watch that comes later may already know a newer state, so it waits for the next answer.
+        """
+        self._due = OrderedDict[bytes, None]()
+        self._answered = deque[tuple[bytes, Answer | None]]()
+        self._index = -1
+        """The last entry that queries are known to see."""
+        self._following: asyncio.Task[None] | None = None
+        self._visiting: set[asyncio.Task[None]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def answers(self, query: bytes) -> AsyncGenerator[Answer]:
+        """Yield the answer after a read barrier, and again whenever it has changed."""
+        await self._reads.barrier()
+        last, index = None, -1
+        while True:
+            watch = _Watch(last, index, asyncio.get_running_loop().create_future())
+            if (answer := await self._wait(query, watch)) is None:
+                try:  # this repairs the state, or raises the error
+                    answer = await self._reads.query_bytes(ReadConsistency.EVENTUAL, query)
+                except QueryError as exc:
+                    answer = str(exc)
+            index = watch.index
+            if answer != last:
+                yield (last := answer)
+
+    async def _wait(self, query: bytes, watch: _Watch) -> Answer | None:
+        self._applier.require_running()
+        watches = self._waiting.setdefault(query, set())
+        watches.add(watch)
+        try:
+            if self._following is None or self._following.done():
+                self._index, self._following = -1, asyncio.create_task(self._follow())
+            elif watch.index < self._index:
+                self._ask(query)
+            return await watch.changed
+        finally:
+            watches.remove(watch)
+            if not watches:
+                del self._waiting[query]
+                with suppress(KeyError):  # it is not due, or a visit has taken it
+                    self._due.pop(query)
+                    del self._asked[query]
+
+    async def _follow(self) -> None:
+        """Ask after each commit. It is never cancelled, which would leave the applier a waiter."""
+        try:
+            while self._waiting:
+                await self._applier.wait_applied(self._index + 1)
+                self._index = max(self._index, self._applier.applied.index)
+                for query in self._waiting:
+                    self._ask(query)
+        except DEngineError as exc:
+            settle([one.changed for each in self._waiting.values() for one in each], exc)
+            while self._visiting:
+                self._visiting.pop().cancel()
+            self._end_timer()
+
+    def _ask(self, query: bytes) -> None:
+        if query not in self._asked:
+            self._asked[query] = self._index, self._waiting[query].copy()
+            self._due[query] = None
+            if not self._visiting:
+                self._add_visitor()
+
+    def _add_visitor(self) -> None:
+        self._visiting.add(asyncio.create_task(self._visit_while_due()))
+
+    async def _visit_while_due(self) -> None:
+        try:
+            while self._due:
+                try:
+                    if self._timer is None and not has_thread(self._running().handle_query):
+                        self._set_timer()
+                    await self._reads.run_queries(ReadConsistency.EVENTUAL, self._visit)
+                except Exception:
+                    while (query := self._take()) is not None:
+                        self._answered.append((query, None))
+                self._deliver()
+        finally:
+            self._visiting -= {asyncio.current_task()}
+            self._end_timer()
+
+    def _end_timer(self) -> None:
+        if self._timer is not None and not self._visiting:
+            self._timer.cancel()
+            self._timer = None
+
+    def _set_timer(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(2 * _VISIT_S, self._pass_slow_queries)
+
+    def _pass_slow_queries(self) -> None:
+        """Keep a slow query from delaying the answers before it, and the queries after it."""
+        self._deliver()
+        if self._due and len(self._visiting) < _MOST_VISITS:
+            self._add_visitor()
+        self._set_timer()
+
+    def _take(self) -> bytes | None:
+        try:
+            return self._due.popitem(last=False)[0]  # without a check first: other threads pop too
+        except KeyError:
+            return None
+
+    def _visit(self, can: Capabilities) -> None:
+        """Ask the queries that are due, in a thread that may call the machine."""
+        end_s = time.monotonic() + _VISIT_S
+        while (query := self._take()) is not None:
+            try:
+                # The query may have become due after a new state has replaced this one.
+                answer = _answer_or_text(query, can) if self._running() is can else None
+            except BaseException:  # each of its watches asks again by itself
+                answer = None
+            self._answered.append((query, answer))
+            if time.monotonic() >= end_s:
+                return
+
+    def _deliver(self) -> None:
+        for _ in range(len(self._answered)):  # other threads may keep adding
+            query, answer = self._answered.popleft()
+            index, watches = self._asked.pop(query)
+            for watch in watches:
+                if not watch.changed.done():
+                    watch.index = index
+                    if answer is None or answer != watch.answer:
+                        watch.changed.set_result(answer)
+            for watch in self._waiting.get(query, ()):
+                if watch.index < self._index and not watch.changed.done():
+                    self._ask(query)
+                    break
+
+
+def _answer_or_text(query: bytes, can: Capabilities) -> Answer:
+    try:
+        return answer_of(query, can)
+    except QueryError as exc:
+        return str(exc)
