@@ -9,11 +9,13 @@ import re
 import subprocess
 import sys
 import tarfile
+from functools import cache
 from pathlib import Path
 
 import pytest
 from dengine_sm_nats.cluster import spawn
 from support.polling import until
+from support.scratch import lasting_directory
 
 from dengine_sm.config import NodeConfig, config_to_toml
 
@@ -30,6 +32,19 @@ def toml_of_1602308(config: NodeConfig) -> str:
     return re.sub(later, "", config_to_toml(config).partition("[history]")[0])
 
 
+@cache
+def _unpacked(commit: str) -> Path:
+    """Tests share these files, so that they are compiled once."""
+    archive = ["git", "archive", commit, "dengine_sm", "plugins"]
+    try:
+        tar = subprocess.run(archive, cwd=_ROOT, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs a git clone with the commit {commit}")
+    with tarfile.open(fileobj=io.BytesIO(tar)) as files:
+        files.extractall(directory := lasting_directory(), filter="data")
+    return directory
+
+
 class Release:
     """Starts programs with the packages of a source tree."""
 
@@ -44,14 +59,11 @@ class Release:
 
     @classmethod
     def from_history(cls, directory: Path, commit: str = RELEASE) -> Release:
-        """Unpack a release; skip the test in a tree without it."""
-        archive = ["git", "archive", commit, "dengine_sm", "plugins"]
-        try:
-            tar = subprocess.run(archive, cwd=_ROOT, capture_output=True, check=True).stdout
-        except (OSError, subprocess.CalledProcessError):
-            pytest.skip(f"needs a git clone with the commit {commit}")
-        with tarfile.open(fileobj=io.BytesIO(tar)) as files:
-            files.extractall(directory, filter="data")
+        """Link a release into a directory; skip the test in a tree without it."""
+        directory.mkdir(parents=True, exist_ok=True)
+        for folder in _unpacked(commit).iterdir():
+            if not (link := directory / folder.name).exists():
+                link.symlink_to(folder)
         return cls(directory)
 
     def run(self, *arguments: object) -> subprocess.CompletedProcess[str]:

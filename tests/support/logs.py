@@ -6,11 +6,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from dengine_sm_postgres._local import LocalServer
 
 from support.etcd import run_etcd
 from support.ports import free_port
-from support.postgres import skip_without_postgres
+from support.postgres import new_server, skip_without_postgres
 
 LOGS = "postgres", "etcd", "nats"
 
@@ -41,8 +40,7 @@ class LogServer(ExitStack):
             skip_without_postgres()
             # Not pytest's directory, which another user cannot enter.
             root = self.enter_context(tempfile.TemporaryDirectory(prefix="dengine-sm-postgres-"))
-            self._postgres = LocalServer(Path(root), self._port)
-            self._postgres.create()
+            self._postgres = new_server(Path(root), self._port)
         self._postgres.start()
         self._running.callback(self._postgres.stop)
         return self._postgres.dsn()
