@@ -84,23 +84,21 @@ def _sqlite(stack: ExitStack, folder: Path) -> Put:
     return lambda *row: db.execute("REPLACE INTO rows VALUES (?, ?)", row)
 
 
-def _orm(stack: ExitStack, folder: Path) -> Put:
+def _sqlalchemy(stack: ExitStack, folder: Path) -> Put:
+    """Not the ORM, which computes so much that the busy thread stays under 93% on an idle host."""
     import sqlalchemy as sa
-    from sqlalchemy import orm
-
-    class Row(orm.declarative_base()):
-        __tablename__ = "rows"
-        key = sa.Column(sa.Integer, primary_key=True)
-        value = sa.Column(sa.LargeBinary)
 
     def put(key: int, value: bytes) -> None:
-        with orm.Session(engine) as session, session.begin():
-            session.merge(Row(key=key, value=value))
+        with engine.begin() as connection:
+            connection.execute(replace, {"key": key, "value": value})
 
+    columns = sa.Column("key", sa.Integer, primary_key=True), sa.Column("value", sa.LargeBinary)
+    rows = sa.Table("rows", sa.MetaData(), *columns)
+    replace = rows.insert().prefix_with("OR REPLACE")
     engine = sa.create_engine(f"sqlite:///{folder}/db")
     stack.callback(engine.dispose)
     sa.event.listen(engine, "connect", lambda db, _: db.executescript(_PRAGMAS))
-    Row.metadata.create_all(engine)
+    rows.create(engine)
     return put
 
 
@@ -117,7 +115,7 @@ _PROGRAMS = {
     "machine": ("a `Machine`", _machine),
     "client": ("a client of a process that only serves", _client),
     "sqlite3": ("`sqlite3`", _sqlite),
-    "sqlalchemy": ("SQLAlchemy's ORM on SQLite", _orm),
+    "sqlalchemy": ("SQLAlchemy Core on SQLite", _sqlalchemy),
     "pysyncobj": ("PySyncObj", _pysyncobj),
 }
 
