@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,7 +15,14 @@ from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import in_thread
 from dengine_sm._simple.runner import Runner
 from dengine_sm._simple.thread import Reply
-from dengine_sm.contract import ApplyResult, BaseStateMachine, Entry, LogId, SnapshotMetadata
+from dengine_sm.contract import (
+    ApplyResult,
+    BaseStateMachine,
+    Entry,
+    LogId,
+    SnapshotMetadata,
+    StateMachine,
+)
 from dengine_sm.errors import QueryError
 from dengine_sm.snapshots import checksum_of
 
@@ -102,6 +110,17 @@ class Adapter(BaseStateMachine):
     ) -> None:
         """Call `load`; if that fails, the state is empty again."""
         await self.runner.thread.run(partial(self.runner.load, metadata, snapshot_path))
+
+
+async def apply_timed(
+    machine: StateMachine, chunk: Sequence[Entry]
+) -> tuple[Sequence[ApplyResult], float]:
+    """Apply a chunk to any machine; also return the time, without the waits for its thread."""
+    if runner := machine.runner if isinstance(machine, Adapter) else None:
+        runner.clock, runner.waited_s = time.perf_counter, 0.0
+    began_s = time.perf_counter()
+    results = await machine.apply_chunk(chunk)
+    return results, max(0.0, time.perf_counter() - began_s - (runner.waited_s if runner else 0))
 
 
 def begin_query(

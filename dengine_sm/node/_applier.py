@@ -229,7 +229,7 @@ class Applier:
             elif self.before_replay is not None and versions.can_take_over and any(part.payloads):
                 await ahead.beside(self.before_replay())
             results += await self._manager.apply(part)
-            self.work_s += self._manager.timer.work_s
+            self.work_s += self._manager.chunk_s
             self.applied = part.last_id
         return results
 

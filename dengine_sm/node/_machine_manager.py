@@ -23,6 +23,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import Capabilities, Renewals, engine_of
 from dengine_sm._loader.source import MachineSource as MachineSource  # 0.4.0's plugins import it
 from dengine_sm._loader.source import format_of
+from dengine_sm._simple.adapter import apply_timed
 from dengine_sm.contract import ApplyResult, LogId, StateMachine, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
@@ -40,7 +41,6 @@ from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import change_in, reserved_in
 from dengine_sm.log.contract import Committed, SharedCommitLog
 from dengine_sm.node import _formats as formats
-from dengine_sm.node._apply_timer import ApplyTimer
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import FailedCommand, locate
 from dengine_sm.node._formats import EarlierDirectory
@@ -104,7 +104,8 @@ class MachineManager:
         """Also belongs to that machine; only a custom one has versions."""
         self.answers: AnswerNotes | None = None
         """Only a custom machine has these too."""
-        self.timer = ApplyTimer()
+        self.chunk_s = 0.0
+        """How long a custom machine has worked on the latest chunk."""
         self.overwritten: StateMachine | None = None
         """A machine that shares its state with others, and whose state one of them has changed."""
         self.applying = asyncio.Lock()
@@ -511,7 +512,7 @@ class MachineManager:
                 if self.versions is None:
                     results = await machine.apply_chunk(entries)
                 else:
-                    results = await self.timer.apply(machine, entries)
+                    results, self.chunk_s = await apply_timed(machine, entries)
             except BaseException as exc:
                 if self.versions is not None and is_error(exc):
                     self._explain(entries, exc)

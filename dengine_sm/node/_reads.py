@@ -308,7 +308,7 @@ class Reads:
         if kind in self._bound:
             return read(can)
         suspicions: list[bool] = []
-        observed = partial(self._manager.timer.read, _observed, read, can, suspicions.append)
+        observed = partial(_observed, read, can, suspicions.append)
         try:
             return await self._gets.run(partial(copy_context().run, observed))
         except Exception as exc:
@@ -362,8 +362,7 @@ class Reads:
             return await run_in_thread(can.handle_query, partial(contained, read, can))
         context = copy_context()
         context.run(PRESENT.set, self._clock.present())
-        timed = self._manager.timer.read
-        return await self._queries.run(partial(context.run, timed, contained, read, can))
+        return await self._queries.run(partial(context.run, contained, read, can))
 
     async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
         """Read what was applied here, without a thread if that is short."""

@@ -75,13 +75,9 @@ class Locks(Wallet):
     def handle_query(self, query):
         return SCENE.hold()
 
-    def get(self, key):
-        return SCENE.hold()
-
 
 CALLS = {
     "query": lambda node: node.query_bytes(b"all"),
-    "get": lambda node: node.read(b"all"),
     "save": lambda node: core_of(node).snapshotter.take(),
 }
 
@@ -92,9 +88,7 @@ CALLS = {
         (Plain, "query", 1, 1),
         (Subclass, "save", 1, 1),
         (Overrides, "query", 1, 3),
-        (Locks, "query", 0, 0),
-        (Locks, "get", 0, 0),
-        (Locks, "query", 100, 200),  # for all that the node can see, the query ran beside it
+        (Locks, "query", 1, 101),  # a wait inside its own `apply_chunk` counts
     ],
 )
 async def test_a_wait_for_another_call_is_no_work(tmp_path, machine, call, own_hours, expected):
