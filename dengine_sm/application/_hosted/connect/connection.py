@@ -189,7 +189,8 @@ class Connection(_Base[M], BlockingBase):
                     result = local.run(watch.rerun, watch.since_s)
                 if result is not None and watch.is_new(result):
                     yield self._result(watch.call, result)
-                commit.result()
+                with watch.waiting(local, commit) as changed:
+                    changed.result()
         except NotLocalError as exc:
             watch.schema_error = exc.schema_error
         dispatcher = self._dispatcher()
@@ -263,7 +264,8 @@ class AsyncConnection(_Base[M], AsyncBase):
                     result = await local.run_async(watch.rerun, None, watch.since_s)
                 if result is not None and watch.is_new(result):
                     yield self._result(watch.call, result)
-                await asyncio.wrap_future(commit)
+                with watch.waiting(local, commit) as changed:
+                    await asyncio.wrap_future(changed)
         except NotLocalError as exc:
             watch.schema_error = exc.schema_error
         dispatcher = self._dispatcher()
@@ -325,6 +327,15 @@ class _Watch(Generic[R]):
 
             if self._last is None or self._is_readonly or not Router.is_outage(exc):
                 raise
+
+    @contextmanager
+    def waiting(self, local: LocalReader, commit: Future[None]) -> Iterator[Future[None]]:
+        """Provide a future that is done when the query may return something else."""
+        changed = local.idle_watches.next_change(local, self._read, commit)
+        try:
+            yield changed
+        finally:
+            changed.cancel()
 
     def rerun(self, state: ReadableState) -> ApplyResult:
         if self._last is None or state.has_changed(self._read):

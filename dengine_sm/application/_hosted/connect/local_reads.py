@@ -42,6 +42,7 @@ from dengine_sm.application import Machine
 from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError
 from dengine_sm.application._hosted.connect.follower_view import LogTail, TailedState
 from dengine_sm.application._hosted.connect.host_link import HostLink, HostTail
+from dengine_sm.application._hosted.connect.idle_watches import IdleWatches
 from dengine_sm.application._hosted.connect.log_follower import LogFollower
 from dengine_sm.application._hosted.connect.readonly_rows import RevokedError, open_readonly
 from dengine_sm.application._hosted.connect.replica import HostReplica, PastReplica, Replica
@@ -130,6 +131,7 @@ class LocalReader:
         self._retry_s = 0.0
         self._warning, self._is_warned = ReplicaWarning(directory.path), False
         self._commit: Future[None] | None = None
+        self.idle_watches = IdleWatches()
         self.is_closed = False
         self._threads = QueryThreads()
 

@@ -1,0 +1,84 @@
+"""Compares the rows of all waiting watches with one view, and wakes only those that may change."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.greenlets import stay_in
+from dengine_sm.application._runtime.queries import ReadableState
+from dengine_sm.application._runtime.read_set import ReadSet, has_changed
+
+if TYPE_CHECKING:
+    from dengine_sm.application._hosted.connect.local_reads import LocalReader
+
+_MOST_ROWS = 1000
+"""A watch that has read more compares its rows itself, so that it delays no other."""
+
+
+class IdleWatches:
+    """The waiting watches of one connection. It has a thread while there are any."""
+
+    def __init__(self) -> None:
+        self._lock, self._has_news = threading.RLock(), threading.Event()
+        self._waiting: dict[Future[None], tuple[ReadSet, Future[None]]] = {}
+        self._has_thread = False
+
+    def next_change(self, local: LocalReader, read: ReadSet, commit: Future[None]) -> Future[None]:
+        """Return a future that is done when a query should run again; cancel it to stop waiting.
+
+        Args:
+            local: has run the query.
+            read: what the query has read.
+            commit: what `next_commit` returned before that.
+        """
+        if not 0 < len(read) <= _MOST_ROWS:
+            return commit
+        with self._lock:
+            if not self._has_thread:
+                run = partial(self._run, local, os.getpid())
+                threading.Thread(target=run, name="dengine_sm watches", daemon=True).start()
+                self._has_thread = True
+            self._waiting[changed := Future[None]()] = read, commit
+        commit.add_done_callback(self._wake)
+        return changed
+
+    def _wake(self, commit: object) -> None:
+        self._has_news.set()
+
+    def _run(self, local: LocalReader, pid: int) -> None:
+        while True:
+            self._has_news.wait()
+            self._has_news.clear()
+            stay_in(pid)
+            with self._lock:
+                due = {one: read for one, (read, commit) in self._waiting.items() if commit.done()}
+            kept = self._keep_unchanged(local, due)
+            with self._lock:
+                self._waiting.update(kept)
+                for one in due.keys() - kept.keys():
+                    if self._waiting.pop(one, None) and one.set_running_or_notify_cancel():
+                        one.set_result(None)
+                if not self._waiting:
+                    self._has_thread = False
+                    return
+
+    def _keep_unchanged(
+        self, local: LocalReader, due: dict[Future[None], ReadSet]
+    ) -> dict[Future[None], tuple[ReadSet, Future[None]]]:
+        """Return the watches that wait for another commit."""
+
+        def unchanged(state: ReadableState) -> list[Future[None]]:
+            with closing(state.view()) as view, state.errors("read"):
+                return [one for one in due if not (one.cancelled() or has_changed(due[one], view))]
+
+        with suppress(Exception):  # each watch then meets the error itself
+            if not (local.is_closed or all(one.cancelled() for one in due)):
+                (commit := local.next_commit()).add_done_callback(self._wake)
+                return {one: (due[one], commit) for one in local.run(unchanged, -math.inf)}
+        return {}
