@@ -202,7 +202,7 @@ def _of_custom_machine(
     table = SessionTable(sessions_in(log_range.snapshot.directory) if log_range.snapshot else b"")
     for block in log_range.blocks():
         report(sum(map(len, block.payloads)))
-        kinds = {one.position: one.kind for one in table.admit(block)[1]}
+        kinds = {at: kind for at, _, _, kind in table.admit(block)[1]}
         for at, entry in enumerate(block):
             data, facts = entry.data, Json()
             if type(data) is Envelope:
