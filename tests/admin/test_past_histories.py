@@ -13,6 +13,7 @@ from random import Random
 import pytest
 from admin.test_purge import ENGINES
 from support.cli import cli
+from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.effort import EFFORT
 from support.etcd import run_etcd
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -63,6 +64,7 @@ def log(request, tmp_path):
 @pytest.mark.parametrize(
     ("backend", "log"), spread(ENGINES, ["postgres", "etcd", "nats", "embedded"]), indirect=["log"]
 )
+@pytest.mark.usefixtures("prompt_departures")
 def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, log, seed):
     data, config = tmp_path / "data", tmp_path / "node.toml"
     config.write_text(

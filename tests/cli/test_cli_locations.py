@@ -19,6 +19,7 @@ import pytest
 from admin.test_past import files_in
 from support.applications import config_of
 from support.cli import cli, cli_async, cli_json
+from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.variants import usually
 
@@ -234,6 +235,7 @@ def test_a_command_for_keys_works_or_is_refused_by_name(kind, request):
 
 @pytest.mark.slow
 @kinds("config", "hosted", "continuous", "log", "server")
+@pytest.mark.usefixtures("prompt_departures")
 def test_a_command_for_an_application_works_or_is_refused_by_name(kind, request):
     fill_shop()
     with ExitStack() as stack:

@@ -16,6 +16,7 @@ import pytest
 from admin.test_past import files_in
 from support.cli import cli
 from support.counter import InMemory
+from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.etcd import run_etcd
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -193,6 +194,7 @@ def test_a_path_that_looks_like_a_url_works_as_in_0_3_0_if_it_exists(data, schem
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("prompt_departures")
 def test_a_laptop_operates_a_service_without_its_code(url, monkeypatch):
     monkeypatch.setenv("DENGINE_SM_TARGET", url)
     with on_host("one", url) as club:
@@ -329,6 +331,7 @@ def any_url(request, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("prompt_departures")
 def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", any_url)
 
@@ -480,6 +483,7 @@ def run_node(machine, work, **sections):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("prompt_departures")
 def test_a_custom_machine_moves(url, no_wait):
     run_node(InMemory, lambda node: node.propose(b"a"), node=NodeSection(data_dir=Path("data")))
     assert "--machine" in cli("move", "data", url, code=3).stderr
@@ -493,6 +497,7 @@ def test_a_custom_machine_moves(url, no_wait):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("prompt_departures")
 def test_keys_and_values_on_a_url_that_run_has_created(url, no_wait):
     run = [sys.executable, "-m", "dengine_sm.cli", "run", "--data-dir", "$URL", "--listen"]
     with subprocess.Popen([*run, "127.0.0.1:0"], env=os.environ | {"URL": url}, stdout=-1) as node:

@@ -15,6 +15,7 @@ from admin.test_past import files_in
 from cli.test_cli_urls import any_url, no_wait, usually_on  # noqa: F401 - fixtures
 from releases.data.read_1602308 import unpack
 from support.cli import cli
+from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -419,6 +420,7 @@ def test_damage_in_the_log_is_reported():
     assert "damaged" in cli("status", "--target", "data/", code=4).output
 
 
+@pytest.mark.usefixtures("prompt_departures")
 def test_a_sealed_log_is_refused(url, monkeypatch):
     monkeypatch.setattr(OnServers, "nodes", lambda _: [])
     with service(url) as depot:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from connect.directories import delete_at_once
 from connect.hosts import hosting, until_stepped
+from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until
 
 from dengine_sm import (
@@ -285,6 +286,7 @@ def test_a_read_only_connection_follows_no_log_that_has_lost_what_it_saw(on, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("prompt_departures")
 def test_the_log_remembers_the_retention_for_hosts_without_one(on):
     with on("a", history=HistorySection("30d")) as service:
         service.execute(Counter.add)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from support.cli import cli, cli_async
+from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.ports import reserved_ports
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, query, task
@@ -137,6 +138,7 @@ def nats_options(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("machine", "use"), [("file", use_keys), (Shop, use_application)])
+@pytest.mark.usefixtures("prompt_departures")
 async def test_a_backup_moves_data_between_all_logs(database, nats_options, tmp_path, machine, use):
     logs = [
         LogSection(),
