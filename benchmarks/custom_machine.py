@@ -82,14 +82,13 @@ async def _in_tasks(
     return next(numbers) / (time.perf_counter() - began_s)
 
 
-def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float | None = None) -> None:
+def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) -> None:
     """Answer `(callers, seconds)` with a rate of writes, and `("query", seconds)` with queries."""
 
     def write(connection: Any, _: int) -> Any:
         return connection.execute(b"%b=%b" % (next_key(keys), VALUE))
 
-    options = {"max_staleness_s": max_staleness_s} if max_staleness_s else {}
-    with connect(Store, where, **options) as store:
+    with connect(Store, where, max_staleness_s=max_staleness_s) as store:
         store.execute(b"=%d" % keys)
         pipe.send(None)
         while request := pipe.recv():
