@@ -26,7 +26,7 @@ from dengine_sm._loader.source import snapshot_into
 
 EXAMPLE = Path(__file__).parents[1] / "examples/dengine-sm-sql/dengine_sm_sql.py"
 Database = runpy.run_path(str(EXAMPLE))["Database"]
-ROWS, INSERTS, CALLERS = (50_000, 500_000), 5000, 100
+ROWS, INSERTS, CALLERS = (50_000,), 5000, 100
 INSERT, NOTE = "INSERT INTO orders (customer, note) VALUES (?, ?)", "n" * 100
 
 
