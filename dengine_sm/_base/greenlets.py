@@ -20,16 +20,23 @@ T = TypeVar("T")
 
 
 class _Tracer:
-    """Gives each greenlet its own running loop, and that loop's hooks for generators."""
+    """Gives each greenlet its own running loop and task, and that loop's hooks for generators."""
 
     def __init__(self, earlier: Any) -> None:
         self._earlier = earlier
 
     def __call__(self, event: str, greenlets: tuple[Any, Any]) -> None:
         origin, target = greenlets
-        vars(origin)["_asyncio"] = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
-        loop, hooks = vars(target).get("_asyncio", (None, (None, None)))
+        loop = asyncio._get_running_loop()
+        # Python 3.14 also notes the current task for each thread. "Extending asyncio" in its
+        # manual describes the two functions that change it.
+        if task := loop and asyncio.current_task(loop):
+            asyncio._leave_task(task.get_loop(), task)
+        vars(origin)["_asyncio"] = loop, task, sys.get_asyncgen_hooks()
+        loop, task, hooks = vars(target).get("_asyncio", (None, None, (None, None)))
         asyncio._set_running_loop(loop)
+        if task:
+            asyncio._enter_task(task.get_loop(), task)
         sys.set_asyncgen_hooks(*hooks)
         if self._earlier is not None:
             self._earlier(event, greenlets)

@@ -109,7 +109,8 @@ class MachineThread:
         """Wait for the thread, also when cancelled: the caller may delete its files (SNAP-5)."""
         loop = asyncio.get_running_loop()
         outcomes: queue.SimpleQueue[T] = queue.SimpleQueue()
-        may_block = is_own_thread()
+        # Under gevent, a request could fork during the wait, and its child would end the turn.
+        may_block = is_own_thread() and not is_patched()
         done, is_awaited = asyncio.Event(), not may_block
 
         def reply(outcome: T) -> None:

@@ -74,6 +74,34 @@ os.waitpid(child, 0)
 counter.close()
 print(counter.query(Counter.total))
 """
+GEVENT_FORK_IN_A_COMMAND = """
+import os, threading, time, gevent
+from dengine_sm import connect
+from dengine_sm._simple import thread
+thread._BRIEF_S, parent, pwrite = 5, os.getpid(), os.pwrite
+os.pwrite = lambda *args: pwrite(*args) if os.getpid() == parent else os.write(1, b"the child ")
+has_begun = threading.Event()
+
+class Echo:
+    snapshot_format = "echo/1"
+    def apply(self, command):
+        has_begun.set()
+        time.sleep(0.01)
+        return command
+    def query(self, query): return b""
+    def save(self, path): path.write_text("")
+    def load(self, path): pass
+
+with connect(Echo, "data/") as echo:
+    has_begun.clear()
+    call = gevent.spawn(echo.execute, b"once")
+    has_begun.wait()
+    if not (child := os.fork()):
+        time.sleep(0.3)
+        os._exit(0)
+    os.waitpid(child, 0)
+    print(call.get())
+"""
 AT_EXIT = """
 import atexit
 from dengine_sm import NodeConfig
@@ -96,6 +124,7 @@ with connect(Counter, "data/"), connect(Counter, "data/") as standby:
         (PATCH + COUNTER + GEVENT, "[1, 1, 2, 2, 3, 3] 3\n"),
         (COUNTER + PATCH + GEVENT, "[1, 1, 2, 2, 3, 3] 3\n"),  # as with gunicorn --preload
         (PATCH + COUNTER + GEVENT_FORK, "20\n"),
+        (PATCH + GEVENT_FORK_IN_A_COMMAND, "b'once'\n"),
         (COUNTER + RAW_FORK, "2\n3\n"),
         (COUNTER + WATCH_LEFT_OPEN, "0\n"),
     ],
@@ -103,6 +132,7 @@ with connect(Counter, "data/"), connect(Counter, "data/") as standby:
         "gevent",
         "gevent after the import",
         "a fork under gevent",
+        "a fork under gevent during a custom command",
         "a fork without hooks",
         "a watch left open",
     ],
