@@ -81,7 +81,10 @@ class CustomRouter(Router):
         is_other = host is not None and host.modules.get(FORMAT) != self._format
         if status["ready"] and is_other and host != self._accepting_host:
             try:
-                await self._open_sessions(self._route_commands(True), 1)
+                try:
+                    await self._open_sessions(self._route_commands(True), 1)
+                except ClientError:  # the socket may still have led to the previous host
+                    await self._open_sessions(self._route_commands(True), 1)
             except DEngineError as exc:
                 return status | {"ready": False, "problem": str(exc)}
             self._accepting_host = host

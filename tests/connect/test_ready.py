@@ -5,7 +5,7 @@ import inspect
 import shutil
 import subprocess
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 from connect.test_urls import url as url
@@ -49,6 +49,17 @@ def test_the_command_line_calls_only_a_service_ready(machine, is_url, url, tmp_p
             assert ready(DENGINE_SM_CACHE_DIR=str(tmp_path / "elsewhere")) is False
 
     assert ready() is False
+
+
+@pytest.mark.slow
+def test_an_old_client_is_ready_at_once_after_the_service_was_upgraded(tmp_path):
+    with closing(connect(Sum, tmp_path, host=False)) as client:
+        with connect(Sum, tmp_path).serve():
+            client.execute(b"add 1")
+        with connect(Hundreds, tmp_path).serve():
+            assert client.query(b"code") == b"sum/2"
+
+            assert client.status()["ready"]
 
 
 @pytest.mark.slow
