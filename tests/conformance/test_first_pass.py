@@ -208,6 +208,7 @@ def test_in_a_suite_a_known_failure_hides_no_test_and_a_class_declares_for_itsel
     [
         ("-k 'Excused and (start_3 or apply_2 or det_2)'", "PASSED XFAIL PASSED"),
         ("-k 'AnotherMistake and (start_3 or apply_5 or det_2)'", "PASSED SKIPPED FAILED"),
+        ("-n 1 -k 'AnotherMistake and (apply_5 or det_2)'", "FAILED SKIPPED"),
         ("-n 1 -k '(Clock or Skips) and (start_3 or det_2)'", "PASSED FAILED PASSED SKIPPED"),
     ],
 )

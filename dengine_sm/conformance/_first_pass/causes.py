@@ -73,6 +73,8 @@ class Causes:
         self._session = item.session
         # A worker of pytest-xdist is told which tests to run, by their places in the list.
         self._owns_order = not hasattr(item.config, "workerinput")
+        self._is_own_class = item.cls.__module__ == "dengine_sm.conformance.test_backend"
+        """Whether this is the class of the command, in which no author skips a test."""
         self._first_pass: FirstPass | None = None
         self._found: Finding | None = None
         self._reporter = ""
@@ -96,13 +98,21 @@ class Causes:
         if self._found and clause == self._reporter:
             self._report(trial, clause, self._found)
             return
-        if self._found and (self._has_failed or self._is_next_in_own_class(clause)):
+        is_certain = self._is_own_class and self._found and self._is_before(clause, self._reporter)
+        if self._found and (self._has_failed or is_certain):
             not_tested(self._found.clause + IS_BROKEN, "fix that first")
         try:
             check()
         except pytest.skip.Exception:
             if not trial.findings:
                 raise
+        if (
+            self._found
+            and not trial.findings
+            and clause in _IN_FIRST_PASS
+            and not trial.logs_effects
+        ):
+            self._search_alone(trial, clause)
         if trial.findings:
             self._report(trial, clause, cause := self._cause(trial, clause))
             if self._found or cause.clause not in _SPOIL_NOTHING:
@@ -114,11 +124,12 @@ class Causes:
         place = self._session.items.index
         return self._owns_order and bool(place(self._tests[clause]) < place(self._tests[other]))
 
-    def _is_next_in_own_class(self, clause: str) -> bool:
-        """Tell whether the report follows in the command's class, where no author skips it."""
-        test: Any = self._tests[clause]
-        is_own = test.cls.__module__ == "dengine_sm.conformance.test_backend"
-        return is_own and self._is_before(clause, self._reporter)
+    def _search_alone(self, trial: Trial, clause: str) -> None:
+        """Run the first pass for one clause; it has stopped at one that the suite may excuse."""
+        found = FirstPass(trial, {clause}).run()
+        trial.clause = clause
+        trial.findings.clear()
+        trial.keep([found] if found else [])
 
     def _begin(self, trial: Trial, clause: str) -> None:
         """Run the first pass, and make the test that reports its finding the next one."""
@@ -134,7 +145,9 @@ class Causes:
         if found is not None:
             trial.findings.clear()
             self._found, self._reporter = found, found.clause
-            if self._is_before(clause, found.clause):
+            if self._is_own_class and not self._owns_order:
+                self._reporter = clause  # another worker has another hash seed, and may miss it
+            elif self._is_before(clause, found.clause):
                 items, reporter = self._session.items, self._tests[found.clause]
                 items.remove(reporter)
                 items.insert(items.index(self._tests[clause]) + 1, reporter)
