@@ -63,6 +63,27 @@ class TestDurable(StateMachineTests):
     def test_declared(self, subject):
         assert subject.survives.value == "kill"
 """
+LEAP_DAY = """
+import datetime, time
+from dengine_sm import SimpleStateMachine
+from dengine_sm.conformance import Workload
+
+class Renews(SimpleStateMachine):
+    def apply(self, command):
+        time.time()
+        today = datetime.datetime.fromtimestamp(self.entry.time_ms / 1000, datetime.UTC)
+        today.replace(year=today.year + 1)
+    def query(self, query): return b""
+    def save(self, path): path.write_text("")
+    def load(self, path): pass
+
+class TestLeapDay(TestSkips):
+    workload = Workload("renewals", commands=[b"renew"], queries=[b""])
+
+    @pytest.fixture
+    def open_state_machine(self):
+        return Renews
+"""
 KNOWN_FAILURE = """
 import pytest
 
@@ -208,12 +229,22 @@ def test_in_a_suite_a_known_failure_hides_no_test_and_a_class_declares_for_itsel
     [
         ("-k 'Excused and (start_3 or apply_2 or det_2)'", "PASSED XFAIL PASSED"),
         ("-k 'AnotherMistake and (start_3 or apply_5 or det_2)'", "PASSED SKIPPED FAILED"),
-        ("-n 1 -k 'AnotherMistake and (apply_5 or det_2)'", "FAILED SKIPPED"),
         ("-n 1 -k '(Clock or Skips) and (start_3 or det_2)'", "PASSED FAILED PASSED SKIPPED"),
     ],
 )
 def test_only_a_test_that_has_failed_hides_others(options, expected, tmp_path):
     assert expected == outcomes_of_suite(options, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_a_worker_reports_a_mistake_that_an_excused_one_would_hide(tmp_path):
+    (tmp_path / "test_mine.py").write_text(SUITE + LEAP_DAY)
+
+    output = run("pytest -n 1 -k 'LeapDay and (apply_5 or det_2)'", tmp_path).stdout
+
+    assert "APPLY-5 is broken: " in output
+    assert "DET-2 is broken too" in output
 
 
 @pytest.mark.parametrize(

@@ -106,15 +106,9 @@ class Causes:
         except pytest.skip.Exception:
             if not trial.findings:
                 raise
-        if (
-            self._found
-            and not trial.findings
-            and clause in _IN_FIRST_PASS
-            and not trial.logs_effects
-        ):
-            self._search_alone(trial, clause)
-        if trial.findings:
-            self._report(trial, clause, cause := self._cause(trial, clause))
+        find = self._cause if trial.findings else self._hidden_finding
+        if cause := find(trial, clause):
+            self._report(trial, clause, cause)
             if self._found or cause.clause not in _SPOIL_NOTHING:
                 self._found, self._reporter = cause, clause
         elif self._found is None:
@@ -124,12 +118,14 @@ class Causes:
         place = self._session.items.index
         return self._owns_order and bool(place(self._tests[clause]) < place(self._tests[other]))
 
-    def _search_alone(self, trial: Trial, clause: str) -> None:
-        """Run the first pass for one clause; it has stopped at one that the suite may excuse."""
-        found = FirstPass(trial, {clause}).run()
-        trial.clause = clause
+    def _hidden_finding(self, trial: Trial, clause: str) -> Finding | None:
+        """Run the first pass for one clause, if it has stopped at one that the suite may excuse."""
+        if self._found is None or clause not in _IN_FIRST_PASS or trial.logs_effects:
+            return None
+        found, trial.clause = FirstPass(trial, {clause}).run(), clause
         trial.findings.clear()
-        trial.keep([found] if found else [])
+        other = f"{self._found.clause} is broken too, and may be the cause: {self._found.what}"
+        return found and attrs.evolve(found, history=(*found.history, other))
 
     def _begin(self, trial: Trial, clause: str) -> None:
         """Run the first pass, and make the test that reports its finding the next one."""
