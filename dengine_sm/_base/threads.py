@@ -97,9 +97,11 @@ class Worker:
             self._add_thread()
 
     def _add_thread(self) -> None:
-        thread = threading.Thread(target=self._serve, name=self._name, daemon=True)
+        pid = os.getpid()
+        thread = threading.Thread(target=self._serve, args=[pid], name=self._name, daemon=True)
         try:
             thread.start()
+            stay_in(pid)  # under gevent, other greenlets have run meanwhile
             self._threads.append(thread)
         except RuntimeError:  # Python 3.12 starts no thread at exit
             if not self._threads:
@@ -112,8 +114,7 @@ class Worker:
             for thread in self._threads:
                 thread.join()
 
-    def _serve(self) -> None:
-        pid = os.getpid()
+    def _serve(self, pid: int) -> None:
         while call := self._calls.get():
             stay_in(pid)
             self._call(*call)

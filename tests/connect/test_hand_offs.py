@@ -89,7 +89,7 @@ def test_a_wait_for_the_gil_is_no_slow_disk(data, opened, monkeypatch, wall_s, c
     for _ in range(5):
         one.execute(b"add 1")
 
-    assert all(name.startswith("dengine-sm-log") for name in threads[-4:]) == uses_worker
+    assert [name.startswith("dengine-sm-log") for name in threads[-4:]] == [uses_worker] * 4
 
 
 def test_the_commands_of_several_connections_share_a_sync(data, opened, monkeypatch):

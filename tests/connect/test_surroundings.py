@@ -102,6 +102,28 @@ with connect(Echo, "data/") as echo:
     os.waitpid(child, 0)
     print(call.get())
 """
+GEVENT_FORK_BEFORE_A_WRITE = """
+import os, time, gevent
+from dengine_sm.log._embedded import writer
+counter, children = connect(Counter, "data/"), []
+counter.execute(Counter.add)
+writer._BRIEF_S, parent, pwrite, encode = 60, os.getpid(), os.pwrite, writer.encode
+os.pwrite = lambda *args: pwrite(*args) if os.getpid() == parent else os.write(1, b"the child ")
+
+def fork():
+    children.append(os.fork())
+    if not children[-1]:
+        gevent.spawn_later(0.3, os._exit, 0)
+
+writer.encode = lambda fields: gevent.spawn(fork).get() or encode(fields)
+try:
+    total = counter.execute(Counter.add)
+finally:
+    time.sleep(0 if children[0] else 60)
+print(total)
+writer.encode = encode
+os.waitpid(children[0], 0)
+"""
 AT_EXIT = """
 import atexit
 from dengine_sm import NodeConfig
@@ -125,6 +147,7 @@ with connect(Counter, "data/"), connect(Counter, "data/") as standby:
         (COUNTER + PATCH + GEVENT, "[1, 1, 2, 2, 3, 3] 3\n"),  # as with gunicorn --preload
         (PATCH + COUNTER + GEVENT_FORK, "20\n"),
         (PATCH + GEVENT_FORK_IN_A_COMMAND, "b'once'\n"),
+        (PATCH + COUNTER + GEVENT_FORK_BEFORE_A_WRITE, "2\n"),
         (COUNTER + RAW_FORK, "2\n3\n"),
         (COUNTER + WATCH_LEFT_OPEN, "0\n"),
     ],
@@ -133,6 +156,7 @@ with connect(Counter, "data/"), connect(Counter, "data/") as standby:
         "gevent after the import",
         "a fork under gevent",
         "a fork under gevent during a custom command",
+        "a fork under gevent within a turn of the loop",
         "a fork without hooks",
         "a watch left open",
     ],

@@ -19,6 +19,7 @@ import attrs
 
 from dengine_sm._base.clock import LogClock
 from dengine_sm._base.codec import encode
+from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.platform import sync, sync_data
 from dengine_sm._base.threads import Worker, in_thread
@@ -108,7 +109,7 @@ class FileLog:
 
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Open and recover; see `CommitLog.open`."""
-        self._clock = clock
+        self._clock, self._pid = clock, os.getpid()
         self._loop = asyncio.get_running_loop()
         self._tell = self._loop.call_soon_threadsafe
         self._worker = Worker("dengine-sm-log")
@@ -288,6 +289,7 @@ class FileLog:
         Returns:
             The offset of the frame.
         """
+        stay_in(self._pid)  # under gevent, a request may fork in the middle of the loop's turn
         if self._broken is not None:
             raise StorageError(f"the log refuses writes until a restart: {self._broken}")
         try:
