@@ -28,7 +28,7 @@ Answer: TypeAlias = bytes | str
 
 _VISIT_S = 0.01
 """A visit begins no query after this time, so that commands get their turn."""
-_MOST_VISITS = 16
+_MOST_VISITS = 256
 """So many slow queries run at once, unless the machine has only one thread."""
 
 
@@ -59,6 +59,8 @@ class WatchedQueries:
         self._following: asyncio.Task[None] | None = None
         self._visiting: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
+        self._is_stuck = False
+        """Whether no query has been answered since the timer was set."""
 
     async def answers(self, query: bytes) -> AsyncGenerator[Answer]:
         """Yield the answer after a read barrier, and again whenever it has changed."""
@@ -138,12 +140,15 @@ class WatchedQueries:
             self._timer = None
 
     def _set_timer(self) -> None:
+        self._is_stuck = True
         self._timer = asyncio.get_running_loop().call_later(2 * _VISIT_S, self._pass_slow_queries)
 
     def _pass_slow_queries(self) -> None:
         """Keep a slow query from delaying the answers before it, and the queries after it."""
         self._deliver()
-        if self._due and len(self._visiting) < _MOST_VISITS:
+        # Doubling gets past many slow queries soon. Many quick ones would gain nothing from it.
+        wanted = len(self._visiting) if self._is_stuck else 1
+        for _ in range(min(wanted, len(self._due), _MOST_VISITS - len(self._visiting))):
             self._add_visitor()
         self._set_timer()
 
@@ -170,6 +175,7 @@ class WatchedQueries:
         for _ in range(len(self._answered)):  # other threads may keep adding
             query, answer = self._answered.popleft()
             index, watches = self._asked.pop(query)
+            self._is_stuck = False
             for watch in watches:
                 if not watch.changed.done():
                     watch.index = index

@@ -129,6 +129,21 @@ async def test_a_slow_query_delays_no_other_and_misses_no_commit(rig):
     assert (await waiting, await joined, await anext(slow)) == ([b"0"], [b"1"], b"1")
 
 
+@pytest.mark.parametrize("rig", ["full"], indirect=True)
+async def test_a_watch_passes_many_slow_queries_in_few_steps(rig):
+    steps, step = [], rig.watched._pass_slow_queries
+    rig.watched._pass_slow_queries = lambda: steps.append(len(rig.watched._visiting)) or step()
+    slow = next_of(rig.watch(*(b"slow %d" % number for number in range(60))))
+    quick = next_of(rig.watch(b"quick"))
+
+    await until_async(quick.done)
+
+    assert quick.result() == [b"0"]
+    assert sorted({*steps})[:6] == [1, 2, 4, 8, 16, 32]
+    rig.gate.set()
+    assert await slow == [b"0"] * 60
+
+
 @only_simple
 async def test_a_command_gets_its_turn_between_slow_queries(rig, monkeypatch):
     monkeypatch.setattr(_watched_queries, "_VISIT_S", 0)
