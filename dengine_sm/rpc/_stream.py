@@ -32,6 +32,8 @@ class Stream:
     is_closed = False
     error: RpcError | None = None
     """What the call ended with, if not with success."""
+    read_ahead_bytes = WINDOW
+    """How much the peer may send beyond the messages that were taken, from the next one on."""
 
     # Kept by the connection.
     credit = 0
@@ -197,8 +199,9 @@ class Stream:
         held = min(len(message) + _OVERHEAD, self._held)
         self._held -= held
         self.connection.memory.release(held)
-        if not (self.is_received or self.is_closed) and 2 * self.window < WINDOW - self._queued:
-            self.connection.widen(self, WINDOW - self._queued)
+        room = self.read_ahead_bytes - self._queued
+        if not (self.is_received or self.is_closed) and 2 * self.window < room:
+            self.connection.widen(self, room)
         return message
 
     @property

@@ -72,7 +72,13 @@ async def test_a_key_is_stored_once_across_pages_and_never_after_a_trim(etcd):
         assert await ask(two.tail, Place(3, followed[3])) == 140
 
 
-async def test_one_read_returns_all_records_that_have_arrived(etcd):
+@pytest.mark.parametrize(
+    ("size", "most", "expected"),
+    [(1, 1000, [2, 3, 4]), (100_000, 1000, [2, 3, 4]), (1, 2, [2, 3])],
+    ids=["small", "large", "too many"],
+)
+async def test_one_read_returns_the_records_that_wait(etcd, monkeypatch, size, most, expected):
+    monkeypatch.setattr("dengine_sm_etcd._store._READ_RECORDS", most)
     async with etcd.opened() as store:
         reading = asyncio.ensure_future(read_to(store, 1))
         await until_async(lambda: store._watch)
@@ -80,10 +86,10 @@ async def test_one_read_returns_all_records_that_have_arrived(etcd):
         await reading
         call = store._watch.call
         for waiting, key in enumerate([2, 3, 4], 1):
-            await fill(store, [key])
+            await ask(store.append, key, "log", bytes(size), Place())
             await until_async(lambda count=waiting: len(call._messages) >= count)
 
-        assert [one.tag for one in await store.read(Place(1, 1))] == [2, 3, 4]
+        assert [one.tag for one in await store.read(Place(1, 1))] == expected
 
 
 async def test_readers_need_no_history(etcd):

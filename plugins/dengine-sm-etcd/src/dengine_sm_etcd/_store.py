@@ -56,7 +56,7 @@ _RECORD = struct.Struct(">BQ")
 """The kind, and the writer's time in milliseconds; the data follows."""
 _REQUEST_BYTES = 16 << 10
 """More than what a request has beside a record's data."""
-_READ_BYTES = 4 << 20
+_READ_BYTES, _READ_RECORDS = 4 << 20, 1000
 _TRIMMED_PAGES = 64
 """In one request; a long one would hold up all users of etcd."""
 _WAIT_S = 1.0
@@ -76,6 +76,7 @@ class _Watch:
         self._link, self.call, self.place, self._head_key = link, call, place, head_key
         self._record: Any = None
         self._has_own_id = False
+        call.read_ahead_bytes = _READ_BYTES  # so that one read also gets many large records
 
     @property
     def is_direct(self) -> bool:
@@ -96,7 +97,7 @@ class _Watch:
                 self._has_own_id = response.watch_id == _WATCH_ID
                 if not self._collect(response.events, records):
                     break
-                if records and not self.call.has_message:  # flow control limits how many wait
+                if len(records) >= _READ_RECORDS or (records and not self.call.has_message):
                     return records
         self.call.cancel()
         return records
