@@ -473,8 +473,13 @@ def read_exactly(stream: ByteStream, size: int) -> bytes:
     return data
 
 
-def send_files(directory: Path) -> Iterator[bytes]:
-    """Yield a snapshot as a tar archive, also if it is deleted meanwhile."""
+def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[bytes]:
+    """Yield a snapshot as a tar archive, also if it is deleted meanwhile.
+
+    Raises:
+        SnapshotError: a `checksum` is given, and the files that were sent do not have it.
+    """
+    sent = []
     with ExitStack() as stack:
         files = [stack.enter_context(open(path, "rb")) for path in _own_files(directory)]
         for file in files:
@@ -482,10 +487,17 @@ def send_files(directory: Path) -> Iterator[bytes]:
             member = tarfile.TarInfo(Path(file.name).name)
             member.size, member.mtime = status.st_size, int(status.st_mtime)
             yield member.tobuf(tarfile.GNU_FORMAT)
+            digest = hashlib.sha256()
             while chunk := file.read(_CHUNK_BYTES):
+                if checksum is not None:
+                    digest.update(chunk)
                 yield chunk
+            if member.name != _METADATA:
+                sent.append((member.name, member.size, digest.digest()))
             if padding := -member.size % tarfile.BLOCKSIZE:
                 yield bytes(padding)
+        if checksum is not None and combined_checksum(sent) != checksum:
+            raise _mismatch(directory)
         yield bytes(2 * tarfile.BLOCKSIZE)
 
 

@@ -69,9 +69,12 @@ class SnapshotExchange:
                 break
         if len(others := comparable(checksum, mark.told)) == 1 or others.count(checksum) > 1:
             await self._keeper.repeat(position := mark.position, metadata.format)
-            uploaded = await client.with_room(
-                partial(client.manifest.upload, metadata, directory, position), is_upload=True
+            # The log is purged for what is uploaded, and the files may have changed since their
+            # trial. On tmpfs, a write to a mapped file does not even change their times.
+            upload = partial(
+                client.manifest.upload, metadata, directory, position, metadata.checksum
             )
+            uploaded = await client.with_room(upload, is_upload=True)
             # A node that begins at this snapshot reads no earlier record.
             if (retention := follower.decoder.retention).set_ns:
                 await self._appender.store("state", pack_retention(own, retention))

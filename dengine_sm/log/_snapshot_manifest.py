@@ -159,9 +159,17 @@ class SnapshotManifest:
         return await self._call("read which snapshots there are", self._store.read_manifest)
 
     async def upload(
-        self, metadata: SnapshotMetadata, directory: Path, position: Position
+        self,
+        metadata: SnapshotMetadata,
+        directory: Path,
+        position: Position,
+        checksum: bytes | None = None,
     ) -> Published:
-        """Store the files of a snapshot; other nodes see it after `commit`."""
+        """Store the files of a snapshot; other nodes see it after `commit`.
+
+        Raises:
+            SnapshotError: a `checksum` is given, and the files do not have it.
+        """
         size = min(_CHUNK_BYTES, self._store.max_record_bytes // 2)
 
         async def chunks(pieces: Any) -> AsyncIterator[bytes]:
@@ -171,7 +179,7 @@ class SnapshotManifest:
 
         async def write() -> Any:
             with storage_errors(directory, "publish a snapshot"):
-                pieces: Any = send_files(directory)
+                pieces: Any = send_files(directory, checksum=checksum)
                 with closing(pieces):
                     return await self._store.write_blob(chunks(pieces))
 

@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
+from log import test_shared_waits as shared
 from support.nodes import node_on
 from support.sums import Sum
 from support.wallets import Wallet, crash, node_of
@@ -119,3 +120,24 @@ def test_a_snapshot_that_is_damaged_after_its_publication_allows_no_purge(tmp_pa
     damage(published[damaged].directory / "state")
 
     assert store.keep(2) == 1
+
+
+async def test_a_snapshot_that_is_damaged_before_its_upload_is_not_published(tmp_path):
+    async with shared.node_of(tmp_path, "a") as node:
+        log, publish = core_of(node).log, core_of(node).log.publish_snapshot
+
+        async def damage_and_publish(metadata, directory):
+            damage(next(one for one in directory.iterdir() if one.name != "SNAPSHOT"))
+            await publish(metadata, directory)
+
+        await node.propose(shared.PUT)
+        log.publish_snapshot = damage_and_publish
+        with pytest.raises(SnapshotError, match="damaged: it does not match its checksum"):
+            await node.take_snapshot()
+        assert await log.newest_published() is None
+
+        log.publish_snapshot = publish
+        await node.take_snapshot()
+
+        (fetched := tmp_path / "fetched").mkdir()
+        assert (await log.fetch_snapshot(LogId.ZERO, fetched)).checksum == checksum_of(fetched)
