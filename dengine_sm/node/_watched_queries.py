@@ -28,8 +28,8 @@ Answer: TypeAlias = bytes | str
 
 _VISIT_S = 0.01
 """A visit begins no query after this time, so that commands get their turn."""
-_MOST_VISITS = 256
-"""So many slow queries run at once, unless the machine has only one thread."""
+_MOST_VISITS = 128
+"""So many slow queries run at once, if the machine allows it; other queries need threads too."""
 
 
 @attrs.define(eq=False)

@@ -144,6 +144,16 @@ async def test_a_watch_passes_many_slow_queries_in_few_steps(rig):
     assert await slow == [b"0"] * 60
 
 
+@pytest.mark.parametrize("rig", ["full"], indirect=True)
+async def test_slow_watched_queries_leave_threads_to_other_queries(rig):
+    slow = next_of(rig.watch(*(b"slow %d" % number for number in range(300))))
+    await until_async(lambda: len(rig.calls) >= _watched_queries._MOST_VISITS)
+
+    assert await rig.node.query_bytes(b"quick") == b"0"
+    rig.gate.set()
+    assert await slow == [b"0"] * 300
+
+
 @only_simple
 async def test_a_command_gets_its_turn_between_slow_queries(rig, monkeypatch):
     monkeypatch.setattr(_watched_queries, "_VISIT_S", 0)
