@@ -175,18 +175,19 @@ async def test_interim_snapshots_neither_pile_up_nor_shorten_the_history(start, 
 
 
 async def test_interim_snapshots_put_off_no_regular_one(start):
-    history, snapshot = HistorySection(max_age_s=FOR_EVER_S), SnapshotSection(min_log_bytes=3000)
+    history, snapshot = HistorySection(max_age_s=FOR_EVER_S), SnapshotSection(min_log_bytes=10**5)
     node = await start("a", Sum, is_shared=False, history=history, snapshot=snapshot)
     snapshotter = core_of(node).snapshotter
     for _ in range(2):
         await settled(node, await work(node))
-        await node.propose(b"echo " + bytes(2000))
-    await until_async(lambda: snapshotter.newest_regular.metadata.last_included.index == 4)
+        await node.propose(b"echo " + bytes(70_000))  # the log measures in steps of 64 KiB
+    # A poll between an append and its apply takes the snapshot one entry earlier.
+    await until_async(lambda: snapshotter.newest_regular.metadata.last_included.index >= 3)
 
     await settled(node, await work(node))
     os.utime(snapshotter.newest_regular.directory, (0, 0))
     await node.propose(b"add 1")
-    await until_async(lambda: snapshotter.newest_regular.metadata.last_included.index == 6)
+    await until_async(lambda: snapshotter.newest_regular.metadata.last_included.index >= 5)
 
 
 async def test_a_backup_gets_no_interim_snapshot_and_a_purge_deletes_it(start, tmp_path):
