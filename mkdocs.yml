@@ -63,6 +63,8 @@ nav:
       - plugins/use-a-plugin.md
       - plugins/write-an-engine.md
       - plugins/write-a-state-machine.md
+      - plugins/change-a-state-machine.md
+      - plugins/run-in-production.md
       - plugins/twenty-methods.md
       - plugins/test-a-plugin.md
       - plugins/logs-and-backup-targets.md

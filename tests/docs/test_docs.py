@@ -79,15 +79,22 @@ def scripts() -> set[Path]:
     return ({*pages_with(".")} - {*pages_with(TEST)}) | {*pages_with("__main__")}
 
 
+def write_wallet(directory: Path) -> None:
+    """Write `wallet.py`, which the pages after "Write a state machine" import."""
+    guide = (ROOT / "docs/plugins/write-a-state-machine.md").read_text()
+    (directory / "wallet.py").write_text(re.findall(r"```python\n(.*?)```", guide, re.S)[0])
+
+
 def left_in(directory: Path, *written: str) -> set[str]:
     """Return the names that a run has left in its working directory for the next run to find."""
-    return {path.name for path in directory.iterdir()} - {*written} - TOOL_CACHES
+    return {path.name for path in directory.iterdir()} - {*written, "wallet.py"} - TOOL_CACHES
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", usually(pages_with("."), *scripts()), ids=lambda page: page.stem)
 def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text(code_of(page))
+    write_wallet(tmp_path)
 
     Shell(tmp_path, Path(sys.executable).parent).run("python -W error page.py")
 
@@ -98,6 +105,7 @@ def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("page", pages_with(TEST), ids=lambda page: page.stem)
 def test_tests_of_a_page_pass(page: Path, tmp_path: Path) -> None:
     (tmp_path / "test_page.py").write_text(code_of(page))
+    write_wallet(tmp_path)
     shell = Shell(tmp_path, Path(sys.executable).parent)
     chosen = shlex.join(short_checks())
 

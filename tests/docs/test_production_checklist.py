@@ -20,7 +20,7 @@ from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from dengine_sm import DataLossError, connect
 
 DOCS = Path(__file__).parents[2] / "docs"
-SHOP, WALLET = "applications/web-service.md", "plugins/write-a-state-machine.md"
+SHOP, WALLET = "applications/web-service.md", "plugins/run-in-production.md"
 
 SUBSCRIPTION = """
     has_month_ended: bool = False
@@ -222,24 +222,29 @@ def test_the_web_service(tmp_path, monkeypatch):
     assert ({*+service.failed}, guide.unused) == ({"restore"}, set())
 
 
-def wallet_releases(guide):
-    """Return the page's first version, its changed rule, and the old rule as version 3."""
-    first = guide.blocks[0]
-    limited = re.search(r"class LimitedWallet.*?\n\n\n", guide.page, re.S)[0]
+def wallet_releases():
+    """Return the guides' first version, its changed rule, and the old rule as version 3."""
+    written, changed = (
+        (DOCS / f"plugins/{verb}-a-state-machine.md").read_text() for verb in ("write", "change")
+    )
+    first = re.search(r"```python\n(.*?)```", written, re.S)[1]
+    limited = re.search(r"class LimitedWallet.*?\n\n\n", changed, re.S)[0]
     third = edited(first, '"wallet/1"', '"wallet/3"; readable_formats = "wallet/1", "wallet/2"')
     return first, f"{first}{limited}Wallet = LimitedWallet\n", third
 
 
 @pytest.mark.slow
 def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa: F811 - the fixture
-    guide = Guide(WALLET, "## Go to production")
+    guide = Guide(WALLET, "in `main.py`:")
     for name in ("DATABASE_URL", "REHEARSAL_URL"):
         monkeypatch.setenv(name, f"{postgres_dsn}?schema={name.lower()}")
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
     settings = re.search(r"```py\n(.*?)```", guide.text, re.S)[1]
+    settings = edited(settings, f"timeout_s={guide.timeout_s}", "timeout_s=10")
+    guide.timeout_s = 10  # the slow start below has to outlast it
     calls = {"ready": guide.code(".status()"), "metrics": guide.code(".metrics()")}
     release("main", SLOW_START + WALLET_APP.format(settings=settings, **calls))
-    first, second, third = wallet_releases(guide)
+    first, second, third = wallet_releases()
     release("wallet", first)
     with Service(guide.line("gunicorn")) as service:
         service.start(FIRST_START="1")
