@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.threads import in_daemon
+from dengine_sm._base.unawaited import watched_call
 from dengine_sm._connect.declared_service import AsyncServing, Serving
 from dengine_sm._connect.dropped import warn_when_dropped
 from dengine_sm._connect.opener import Opener
@@ -162,6 +163,7 @@ class AsyncBase(BaseConnection):
         if self._opener.leave():
             await self.close()
 
+    @watched_call
     async def open(self) -> None:
         """Wait until there is a node to call; see `Connection.open`."""
         self._opener.refuse_self_call("open")
@@ -176,15 +178,18 @@ class AsyncBase(BaseConnection):
         self._opener.refuse_self_call("serve")
         return AsyncServing(self, self._opener)
 
+    @watched_call
     async def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
         self._opener.refuse_self_call("close")
         await asyncio.shield(in_daemon(self._opener.close, "dengine_sm close"))
 
+    @watched_call
     async def metrics(self) -> str:
         """Return the node's metrics; see `Connection.metrics`."""
         return await in_daemon(self._scrape, "dengine_sm metrics")
 
+    @watched_call
     async def status(self) -> dict[str, Any]:
         """Return the node's status; see `Connection.status`."""
         return await in_daemon(self._status, "dengine_sm status")

@@ -9,9 +9,11 @@ import os
 import queue
 import threading
 import time
+import traceback
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -20,6 +22,7 @@ import attrs
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.loop_thread import loop_for_user
 from dengine_sm._base.tracing import Carrier
+from dengine_sm._base.unawaited import TASK_CALLS, Call, TaskCalls
 from dengine_sm.application._model import spans
 from dengine_sm.application._model.task_retry_delay import backoff_ms
 from dengine_sm.application._model.tasks import (
@@ -41,11 +44,15 @@ from dengine_sm.application._types.copies import NewerDataError
 from dengine_sm.application._types.passed_on import origins_for_task
 from dengine_sm.application._types.record_origins import TASK_ORIGINS, arguments_in
 from dengine_sm.application.failures import DeployPending
+from dengine_sm.errors import DEngineError
 
 _Job: TypeAlias = tuple[Any, list[Any], Carrier]
 
 AT_ONCE = 16
 _ERROR_CHARACTERS = 500
+_DROPPED = (
+    "it did not await %s, so that call never ran; make the task async def, and await the call"
+)
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -55,6 +62,7 @@ class _Running:
     pending: PendingTask
     began_s: float
     timeout_s: float
+    calls: TaskCalls
     awaited: Future[Any] | None = None
     is_queued: bool = False
     """Whether its coroutine has yet to begin; another may be blocking the event loop."""
@@ -65,6 +73,14 @@ class _Running:
 
 class LoopBlockedError(Exception):
     """An async task has not begun within its timeout, which is no failure of its own."""
+
+
+class _CopiedError(Exception):
+    """Has the text and the traceback of a task's exception, but none of the task's objects."""
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__(_text(error))
+        self.add_note("".join(traceback.format_exception(error)).rstrip())
 
 
 class Attempts:
@@ -78,6 +94,7 @@ class Attempts:
 
     def __init__(self, machine: object, on_outcome: Callable[[], None], note: Path | None) -> None:
         self._machine, self._note = machine, TaskNote(note)
+        self._is_strict: bool = getattr(machine, "__is_strict__", False)
         self.signatures: list[list[Any]] = []
         """Of the stored tasks, as far as they were added."""
         self.missing: dict[Any, tuple[str, str]] = {}
@@ -193,7 +210,9 @@ class Attempts:
         while (job := self._next_job()) and not self._is_closed:
             stay_in(pid)
             key, stored, trace = job
-            running = _Running(PendingTask._of(key, stored), time.monotonic(), float("inf"))
+            one = PendingTask._of(key, stored)
+            calls = TaskCalls(partial(self._report_late_drop, one))
+            running = _Running(one, time.monotonic(), float("inf"), calls)
             self._running[key], error = running, None
             if running.pending.state != "parked":  # its back-off already allows for a crash
                 with self._lock:
@@ -202,11 +221,15 @@ class Attempts:
                     self._note.begin(key, code_in(stored))
             self._note.flush()
             try:
-                one = running.pending
                 with spans.of_task(one.name, one.id, one.failures + 1, trace):
                     self._call(key, running, stored)
             except BaseException as exc:
                 error = exc
+            if self._is_strict and calls.waiting and _may_hide_drop(error, calls):
+                running.timeout_s = float("inf")  # the function has ended in time
+                # An exception keeps the task's variables, and so the calls in them.
+                error = None if error is None else _CopiedError(error)
+                calls.settle()
             if not self._end(key, running, error):
                 return
 
@@ -230,6 +253,7 @@ class Attempts:
         running.is_last = running.pending.failures + 1 >= (task.attempts or float("inf"))
         running.pause_ms = backoff_ms(running.pending.failures, *task._delays)
         CURRENT.set(running.pending)
+        TASK_CALLS.set(running.calls)
         if inspect.isawaitable(result := task(**arguments)):
             self._await(key, running, result)
 
@@ -258,11 +282,15 @@ class Attempts:
         error = ended.get()
         if running.is_queued and inspect.iscoroutine(work):
             work.close()
-        if error is not None:
-            raise error
+        try:
+            if error is not None:
+                raise error
+        finally:
+            del error  # its traceback has this frame, and a cycle would keep the task's variables
 
     def _end(self, key: Any, running: _Running, error: BaseException | None) -> bool:
         """Note an outcome; return False if the attempt has ended before."""
+        error = self._judge_drops(running, error)
         text = None if error is None else _text(error)
         is_deferred = isinstance(error, DeployPending | NewerDataError | LoopBlockedError)
         is_final = not is_deferred and (running.is_last or isinstance(error, PermanentError))
@@ -295,6 +323,27 @@ class Attempts:
                 self._loop.call_soon_threadsafe(self._tell)
         return True
 
+    def _judge_drops(self, running: _Running, error: BaseException | None) -> BaseException | None:
+        """Log the calls that an attempt has dropped; return the error with which it ends."""
+        for call in dict.fromkeys(running.calls.end()):
+            if self._is_strict and call.is_command and not isinstance(error, PermanentError):
+                cause, error = error, PermanentError(_DROPPED % call.text)
+                error.__cause__ = cause
+            else:
+                self._log_drop(running.pending, call)
+        return error
+
+    def _report_late_drop(self, task: PendingTask, call: Call) -> None:
+        """Leave the logging to the event loop: the garbage collector may have interrupted it."""
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._log_drop, task, call)
+
+    def _log_drop(self, task: PendingTask, call: Call) -> None:
+        text = f"the task %s %s has dropped a call: {_DROPPED}"
+        self._failures.add(
+            RuntimeWarning(f"{call.text} was never awaited"), text, task.name, task.id, call.text
+        )
+
     def _tell(self) -> None:
         self._is_told = False
         self._on_outcome()
@@ -310,7 +359,20 @@ def report_parked(stored: list[Any]) -> None:
     )
 
 
+def _may_hide_drop(error: BaseException | None, calls: TaskCalls) -> bool:
+    """Tell whether to find out if the waiting commands of an attempt that has ended are dropped.
+
+    A correct task also leaves a command behind if an earlier call fails, or if the event loop for
+    it has closed at a shutdown. Such a task is retried as usual.
+    """
+    is_shutdown = type(error) is RuntimeError and error.args == ("Event loop is closed",)
+    has_verdict = isinstance(error, DEngineError | NewerDataError | PermanentError)
+    return calls.has_waiting_command() and not (is_shutdown or has_verdict)
+
+
 def _text(error: BaseException) -> str:
+    if isinstance(error, _CopiedError):
+        return str(error)
     text = type(error).__name__
     with suppress(Exception):
         text += f": {error}"

@@ -12,6 +12,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from dengine_sm._base.threads import in_daemon
+from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
 from dengine_sm._connect.opener import Opener
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
@@ -205,8 +206,12 @@ class AsyncConnection(_Base[M], AsyncBase):
 
     Cancelling a call does not take its command back. A local query runs in a worker thread, so that
     the event loop stays responsive.
+
+    If a task drops a call without awaiting it, the node logs an error. If that call is a command,
+    the task of a strict machine also fails as by `PermanentError`: a retry would repeat its work.
     """
 
+    @watched_call
     async def open(self) -> None:
         """Wait until there is a node to call; see `Connection.open`."""
         if self._opener.is_readonly:
@@ -223,6 +228,7 @@ class AsyncConnection(_Base[M], AsyncBase):
         dispatcher = self._dispatcher()
         return await dispatcher.run_async(self._local_later(dispatcher), self._timeout_s)
 
+    @watched_command
     async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at most once, also across a restart or takeover."""
         return await self._execute(call, args, kwargs)
@@ -238,6 +244,7 @@ class AsyncConnection(_Base[M], AsyncBase):
         """Bind an idempotency key for a command: `once(key).execute(...)`."""
         return AsyncKeyed(self, check_key(key))
 
+    @watched_call
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query; it sees every command that has returned, in any process."""
         with spans.of_call(call, "caller"):
@@ -297,6 +304,7 @@ class AsyncKeyed(Generic[M]):
     def __init__(self, connection: AsyncConnection[M], key: str) -> None:
         self._connection, self._key = connection, key
 
+    @watched_command
     async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command unless the key was used; see `Keyed.execute`."""
         return await self._connection._execute(call, args, kwargs, self._key)

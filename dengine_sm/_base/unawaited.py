@@ -1,0 +1,160 @@
+"""Notices the calls of an async connection that a task makes and never awaits.
+
+The body of an `async def` method runs only once it is awaited, so it cannot notice that itself.
+"""
+
+from __future__ import annotations
+
+import gc
+import threading
+import time
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import ContextVar
+from functools import update_wrapper
+from types import MethodType
+from typing import Any, NamedTuple, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+_BEGIN_S, _POLL_S = 0.5, 0.002
+"""How long `settle` waits for a command to begin before it looks for reference cycles."""
+
+
+class Call(NamedTuple):
+    """A call of a connection, without its arguments."""
+
+    text: str
+    is_command: bool
+
+
+class TaskCalls:
+    """The calls that one attempt at a task has made and not begun; any thread may use it.
+
+    Args:
+        on_late_drop: gets a call that is dropped after `end`. The garbage collector may call it
+            in the middle of any code.
+    """
+
+    def __init__(self, on_late_drop: Callable[[Call], None]) -> None:
+        self._on_late_drop = on_late_drop
+        self.waiting: dict[int, Call] = {}
+        """The calls that have neither begun nor been dropped, by the ids of their coroutines."""
+        self._dropped: list[Call] = []
+        self._has_ended = False
+        self._lock = threading.RLock()
+
+    def has_waiting_command(self) -> bool:
+        """Tell whether a command may yet be either awaited or dropped."""
+        return any(one.is_command for one in self.waiting.copy().values())
+
+    def settle(self) -> None:
+        """Find the commands that only a reference cycle keeps.
+
+        A command that outlasts this is in use: an event loop, for example, has yet to begin it.
+        """
+        end_s = time.monotonic() + _BEGIN_S
+        while self.has_waiting_command():
+            if time.monotonic() > end_s:
+                gc.collect()
+                return
+            time.sleep(_POLL_S)
+
+    def note_drop(self, key: int) -> None:
+        """Note that a waiting call can never begin."""
+        with self._lock:
+            if self._has_ended:
+                self._on_late_drop(self.waiting[key])
+            else:
+                self._dropped.append(self.waiting[key])
+            del self.waiting[key]
+
+    def end(self) -> list[Call]:
+        """Return the calls that were dropped so far; a repeated call returns none."""
+        with self._lock:
+            self._has_ended = True
+            dropped, self._dropped = self._dropped, []
+        return dropped
+
+
+TASK_CALLS: ContextVar[TaskCalls | None] = ContextVar("task calls", default=None)
+
+
+class _StandIn:
+    """Has the attributes and the class of another object, which `inspect` and `mock` look at."""
+
+    __wrapped__: Any
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    @property  # type: ignore[misc]  # read-only, unlike that of `object`
+    def __class__(self) -> type:
+        return type(self.__wrapped__)
+
+
+class _WatchedCoroutine(_StandIn, Coroutine[Any, Any, Any]):
+    """Reports that it was deleted before anything had awaited, cancelled or closed it."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], calls: TaskCalls, call: Call) -> None:
+        self.__wrapped__, self._calls = coroutine, calls
+        calls.waiting[id(self)] = call
+
+    def _taken(self) -> Any:
+        self._calls.waiting.pop(id(self), None)
+        return self.__wrapped__
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return cast("Generator[Any, Any, Any]", self._taken().__await__())
+
+    def send(self, value: Any, /) -> Any:
+        return self._taken().send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._taken().throw(*error)
+
+    def close(self) -> None:
+        self._taken().close()
+
+    def __repr__(self) -> str:
+        return repr(self.__wrapped__)
+
+    def __del__(self) -> None:
+        if id(self) in self._calls.waiting:
+            self.__wrapped__.close()  # the task's report replaces Python's warning
+            self._calls.note_drop(id(self))
+
+
+class _WatchedMethod(_StandIn):
+    """An `async def` method whose coroutines are watched while a task runs.
+
+    A plain function cannot pass for a coroutine function before Python 3.12.
+    """
+
+    def __init__(self, function: Callable[..., Any], *, is_command: bool) -> None:
+        update_wrapper(self, function)
+        self._is_command = is_command
+
+    def __get__(self, connection: object, owner: type | None = None) -> Any:
+        return self if connection is None else MethodType(self, connection)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        coroutine = self.__wrapped__(*args, **kwargs)
+        if (calls := TASK_CALLS.get()) is None:
+            return coroutine
+        # Only the method of a `Machine` is named: any other argument may hold a user's data.
+        method = getattr(args[1], "function", None) if args[1:] else None
+        text = f"{self.__name__}({getattr(method, '__qualname__', '...' if args[1:] else '')})"
+        return _WatchedCoroutine(coroutine, calls, Call(text, self._is_command))
+
+    def __reduce__(self) -> str:
+        return cast("str", self.__wrapped__.__qualname__)
+
+
+def watched_command(method: F) -> F:
+    """Mark an async method that changes the state, so that a task cannot drop it unnoticed."""
+    return cast("F", _WatchedMethod(method, is_command=True))
+
+
+def watched_call(method: F) -> F:
+    """Mark any other async method of a connection, for the same purpose."""
+    return cast("F", _WatchedMethod(method, is_command=False))
