@@ -68,12 +68,15 @@ def attempt(request, tmp_path, monkeypatch, caplog):
     app.bound_at_import = app.billing.execute
     blocking = connect(app.Billing, tmp_path / "billing")
 
-    def attempt(header=None, body=""):
+    def logged():
+        return [one.getMessage() for one in caplog.records if one.levelname == "ERROR"]
+
+    def attempt(header=None, body="", errors=0):
         if header:
             blocking.execute(app.Billing.bill, header, body)
             clock.wait_for_tasks()
-        errors = [one.getMessage() for one in caplog.records if one.levelname == "ERROR"]
-        return *blocking.query(app.Billing.outcome), errors
+        until(lambda: len(logged()) >= errors)  # a failure is logged after it is recorded
+        return *blocking.query(app.Billing.outcome), logged()
 
     attempt.app = app
     with sandbox(blocking) as clock:
@@ -100,7 +103,7 @@ def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
     ]
 
     for count, drop in enumerate(drops, 1):
-        payments, tasks, errors = attempt(*drop)
+        payments, tasks, errors = attempt(*drop, errors=count)
 
         assert (payments, tasks, len(errors)) == (0, ["failed"] * count, count), drop
         assert errors[-1].startswith("the task charge ")
@@ -155,7 +158,7 @@ def test_a_command_may_begin_after_its_task_has_ended(attempt, end, tasks):
             asyncio.wrap_future(attempt.app.kept[0], loop=attempt.app.loop)
         )
 
-    payments, _, errors = attempt()
+    payments, _, errors = attempt(errors=len(tasks))
     assert (payments, len(errors)) == (1, len(tasks))
 
 
@@ -179,7 +182,7 @@ def test_a_call_that_is_dropped_after_its_task_has_ended_is_logged(attempt):
     attempt.app.kept.clear()
     gc.collect()
 
-    until(lambda: "did not await execute(Billing.record)" in str(attempt()[2]))
+    assert "did not await execute(Billing.record)" in attempt(errors=1)[2][0]
 
 
 async def test_the_methods_are_coroutine_functions(tmp_path):
