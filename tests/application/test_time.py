@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.applications import application_of, builder
+from support.shared_nodes import Cluster
 
 from dengine_sm import Machine, ManualClock, command, query
 from dengine_sm.application._runtime import executor
@@ -54,6 +55,10 @@ class Alarms(Machine):
     @command
     def look(self) -> tuple[datetime, int]:
         return self.now, self.rung
+
+    @command
+    def count_spins(self) -> int:
+        return self.spins
 
     @query
     def peek(self) -> tuple[datetime, int]:
@@ -112,6 +117,30 @@ async def test_a_timer_that_is_always_due_holds_up_nothing(start, clock, since):
     async with asyncio.timeout(30), start() as node:
         assert (await node.execute(Alarms.look))[1] == 1
         assert application_of(node).machine.spins > 64
+
+
+@pytest.mark.parametrize("hosts", [0, 1, 2], ids=["directory", "one host", "two hosts"])
+async def test_queued_commands_share_the_wait_for_a_chain_of_timers(start, clock, tmp_path, hosts):
+    async def spins_before(node):
+        before = max(application_of(one).machine.spins for one in nodes)
+        return await node.execute(Alarms.count_spins) - before
+
+    async with start() as alone, Cluster(tmp_path / "cluster") as cluster:
+        nodes = [await cluster.start(Alarms, clock=clock) for _ in range(hosts)] or [alone]
+        await nodes[0].execute(Alarms.spin, None)
+
+        waits = await asyncio.gather(*[spins_before(nodes[-1]) for _ in range(12)])
+
+    assert max(waits) <= 64 * (1 + 3 * len(nodes))  # twelve times 64, if each had its own wait
+
+
+async def test_a_queued_command_waits_for_the_timer_of_the_one_before_it(start):
+    async with start() as node:
+        calls = [(Alarms.spin, None), (Alarms.look,), (Alarms.later, timedelta()), (Alarms.look,)]
+
+        results = await asyncio.gather(*[node.execute(*call) for call in calls])
+
+    assert (results[1][1], results[3][1]) == (0, 1)
 
 
 async def test_a_node_runs_overdue_timers_before_it_serves(start, clock):

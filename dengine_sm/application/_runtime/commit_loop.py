@@ -15,9 +15,10 @@ from dengine_sm._base.threads import Worker
 from dengine_sm.application._deploy.coordinator import Deployer
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.tasks import Tasks
-from dengine_sm.application._model.timers import Backlog, code_of, name_in
+from dengine_sm.application._model.timers import code_of, name_in
 from dengine_sm.application._runtime import calls, effects, write_lease
 from dengine_sm.application._runtime.calls import Call
+from dengine_sm.application._runtime.due_timers import SharedBacklog
 from dengine_sm.application._runtime.effects import Effect
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.state import ApplicationState, Chore
@@ -88,6 +89,9 @@ class Evaluator:
         self._lease = WriteLease(context, self._append)
         self._attempts = Attempts()
         """Those of the batch that is being evaluated or appended."""
+        self._passed: set[int] = set()
+        self._passing = 0
+        """So many of the first requests have waited for a chain of timers, and pass `_passed`."""
         self._note = TimerNote(
             context.directory / "TIMER", code_of(*self._state().newest.operations.values())
         )
@@ -178,13 +182,22 @@ class Evaluator:
         """
         if self._is_visitor and not self._state().progress.base:
             raise NotRunningError(_NOT_DEPLOYED)
+        if self._passing:  # later requests give the chain its next generations
+            requests = requests[: self._passing]
+        left = 0
         try:
             if not self._is_visitor:
                 await self._deployer.before(requests)
                 self._forget_hung_timer()
-            return await self._commit(requests) if requests or self._has_maintenance() else []
+            outcomes = await self._commit(requests) if requests or self._has_maintenance() else []
+            left = len(requests) - len(outcomes)
         except SchemaError as exc:
             raise outdated(exc) from exc
+        finally:
+            if self._passed and not left:
+                self._passed = set()
+            self._passing = left if self._passed else 0
+        return outcomes
 
     async def _commit_chore(self, chore: Chore) -> None:
         with _without_commands():
@@ -195,7 +208,7 @@ class Evaluator:
         wants_lease, passes, attempts = False, 0, Attempts()
         has_lost, may_regroup = False, bool(self._node) and chore is None
         damage: CorruptionError | None = None
-        backlog: Backlog | None = None
+        backlog: SharedBacklog | None = None
         while True:
             if self._context.is_rebuilding():
                 await self._context.wait_applied(0)
@@ -296,6 +309,8 @@ class Evaluator:
         except ProposalOutcomeUnknown:
             timers.log_failures()
             raise
+        if result.succeeded:
+            self._passed = timers.passed
         if timers.failures and result.succeeded:
             timers.log_failures()
         if timers.waiting and result.succeeded:
@@ -333,7 +348,7 @@ class Evaluator:
         evaluation.is_visitor = not self._deployer.is_service
         evaluation.check_code = self._deployer.role.check_command
         # Only one node at a time runs timers, so that one that hangs stops no other.
-        evaluation.timers.is_measured = True
+        evaluation.timers.is_measured, evaluation.timers.passed_before = True, self._passed
         evaluation.timers.may_run = has_lease and not evaluation.is_visitor
         evaluation.timers.note = self._note.write
         if not self._node:

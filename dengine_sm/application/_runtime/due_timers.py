@@ -29,6 +29,17 @@ _QUARANTINED = (
 logger = logging.getLogger("dengine_sm.application")
 
 
+class SharedBacklog(Backlog):
+    """A backlog without the timers at which an earlier request has stopped waiting."""
+
+    passed: set[int]
+    chain_end = 0
+    """`Timers.count` at the end of the last batch, if a timer has scheduled another for now."""
+
+    def __contains__(self, number: int) -> bool:
+        return number not in self.passed and super().__contains__(number)
+
+
 class DueTimers:
     """Runs the timers of an evaluation, and postpones those that this code cannot run."""
 
@@ -39,10 +50,17 @@ class DueTimers:
         self.is_measured = False
         """Only a node times its timers: the kit's replay watches for reads of the clock."""
         self.may_run = True
-        self.backlog: Backlog | None = None
+        self.backlog: SharedBacklog | None = None
         """Set if the batch has ended while a request waits for these timers."""
-        self.resumed: Backlog | None = None
+        self.resumed: SharedBacklog | None = None
         """For the next batch: the `backlog` of the one before, if that was committed."""
+        self.passed: set[int] = set()
+        """The due timers that continue a chain beyond its limit; the batch's requests pass them.
+
+        Otherwise each request would add the same wait to all requests after it.
+        """
+        self.passed_before: set[int] = set()
+        """For the next batch: `passed` of the batches that its requests have waited for."""
         self.readers: dict[bytes, ArgumentReader | None] = {}
         """By signature, for the present schema."""
         self.without_due: bytes | None = None
@@ -67,11 +85,14 @@ class DueTimers:
             return True
         if not self.may_run:
             return False
-        backlog, has_run = self.resumed or Backlog(timers), False
+        backlog, has_run = self.resumed or SharedBacklog(timers), False
+        backlog.passed = self.passed
+        if backlog.chain_end:  # another node may have continued the chain since
+            self.passed.update(self._due_after(backlog.chain_end))
         schedules = periodic.in_force(evaluation.rows)
         while (number := timers.first_due_in(backlog, *times)) is not None:
             if has_run and is_full():
-                self.backlog = backlog
+                self.backlog, backlog.chain_end = backlog, backlog.chain_end and timers.count()
                 return False
             timer, schedule, count = timers.pop(number), schedules.get(number), timers.count()
             if not (schedule and schedule.skips(timer, evaluation.time_ms)):
@@ -83,8 +104,19 @@ class DueTimers:
             if schedule and number not in timers:  # otherwise it is quarantined or postponed
                 periodic.set_next(timers, number, timer[2], schedule, evaluation.time_ms)
             backlog.note_run(number, timer, count, *times)
+            for new in self._due_after(count):
+                backlog.chain_end = new
+                if new not in backlog:
+                    self.passed.add(new)
             has_run = True
         return True
+
+    def _due_after(self, count: int) -> list[int]:
+        """Return the due timers that were scheduled since `Timers.count` had a value."""
+        evaluation = self._evaluation
+        timers, times = evaluation.scope.timers, (evaluation.elapsed_ms, evaluation.time_ms)
+        numbers = range(count + 1, timers.count() + 1)
+        return [new for new in numbers if (one := timers.get(new)) and one[1] <= times[one[0]]]
 
     def run(self, number: int, timer: Scheduled, seed: tuple[int, ...]) -> None:
         """Run a timer that was deleted; if its command crashes, it is kept for operators."""

@@ -85,6 +85,7 @@ class Evaluation:
         """Set the times for what follows; raise `SchemaError` if the class cannot read the rows."""
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
         self.timers.backlog = self.timers.without_due = None
+        self.timers.passed = {*self.timers.passed_before}
         self.timers.postponed.clear()
         self.timers.waiting.clear()
         self.timers.metrics = None
@@ -143,6 +144,10 @@ class Evaluation:
             if may_be_due and not self.timers.run_due(seed, len(answers), is_full=is_full):
                 break
             self.timers.resumed = None
+            if self.timers.passed and not answers:
+                # These requests get a batch's time. In the next one, another node might have
+                # continued the chain of timers, and they would wait for it again.
+                began_s, cpu_end_s = clock(), time.thread_time() + _BATCH_S
             if not isinstance(request, bytes):
                 run = self.run_once if request.once else self.run_call
                 answers.append(run(request, (seed, len(answers))))
