@@ -111,9 +111,14 @@ def final_rows(programs, hosts):  # noqa: F811
     return rows
 
 
+@pytest.fixture(scope="module", params=usually(["637d940", "5b34d7f"], "5b34d7f"))
+def commit(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    return Release.from_history(tmp_path_factory.mktemp("release"), "637d940").python
+def released(commit, tmp_path_factory):
+    return Release.from_history(tmp_path_factory.mktemp("release"), commit).python
 
 
 @pytest.mark.parametrize("seed", range(EFFORT))
@@ -143,13 +148,13 @@ def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # 
 
 
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
-def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released):  # noqa: F811
+def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released, commit):  # noqa: F811
     earlier = Host(programs, "a", app(1, is_strict=False), "app/1", released).wait_for()
     old = Host(programs, "b", app(1), "app/1").wait_for()
     earlier.wait_for()
 
     new = Host(programs, "c", app(2), "app/2").wait_for()
-    earlier.wait_for("ClientError")
+    earlier.wait_for("ClientError" if commit == "637d940" else "UpgradeRequiredError")
     old.wait_for("UpgradeRequiredError")
 
     assert all(sent == run for sent, _, run in final_rows(programs, [new]))

@@ -7,6 +7,7 @@ from connect.test_whose_code import programs  # noqa: F401 - a fixture
 from releases.processes import Release
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.variants import usually
 
 pytestmark = pytest.mark.slow
 
@@ -105,7 +106,7 @@ def test_jobs_run_only_where_serve_was_called(programs, options):  # noqa: F811
     assert {price for one in jobs(programs) for price in one[2:]} == {"49"}
 
 
-@pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
+@pytest.mark.parametrize("programs", usually(["directory", "postgres"], "directory"), indirect=True)
 def test_a_rolling_upgrade_from_0_5_0_and_back(programs, tmp_path_factory):  # noqa: F811
     python = Release.from_history(tmp_path_factory.mktemp("release"), "f783c63").python
     earlier = DEPLOYED.replace(", needs_serve=True", "")

@@ -16,10 +16,13 @@ NAMES = sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py
 COSTLY = {f"117e0d6/{name}.py" for name in ("backups", "commands_by_url", "monitoring", "moves")}
 COSTLY |= {"f783c63/backup_target.py"}  # the target of 0.4.0 runs the same kit
 COSTLY |= {f"637d940/{name}.py" for name in ("handover", "kit_earlier", "kit_upgrades")}
+COSTLY |= {"5b34d7f/kit_examples.py"}
+REPEATS = {"117e0d6/by_url.py", "f783c63/custom_connections.py", "f783c63/custom_http.py"}
+"""The tests of later releases make the same calls."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", with_repeats(NAMES, COSTLY))
+@pytest.mark.parametrize("name", with_repeats(NAMES, COSTLY | REPEATS))
 def test_a_program_runs_to_its_end(name, tmp_path):
     if "url_of" in (PROGRAMS / name).read_text():
         skip_without_postgres()

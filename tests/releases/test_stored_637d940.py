@@ -10,8 +10,9 @@ from support.variants import usually
 pytestmark = pytest.mark.slow
 
 ARCHIVE = archive_of("637d940")
-CASES = ["kv-killed", "kv-backup", "kv-earlier-stopped", "machine-stopped", "billing-file-killed"]
+CASES = ["kv-backup", "kv-earlier-stopped", "machine-stopped", "billing-file-killed"]
 VARIANTS = [
+    "kv-killed",
     "kv-stopped",
     "kv-archive",
     "kv-earlier-backup",
@@ -41,7 +42,7 @@ def test_data_of_637d940_opens_whole(reader, case):
     reader.assert_whole(case)
 
 
-@pytest.mark.parametrize("case", usually(SHARED, "machine-nats"))
+@pytest.mark.parametrize("case", usually(SHARED))
 def test_a_log_of_637d940_opens_whole(reader, case):
     if (log := case.split("-")[-1]) == "postgres":
         skip_without_postgres()

@@ -35,6 +35,8 @@ OTHERS = [
 SHARED = ["simple-nats", "simple-postgres", "strict-file-postgres"]
 VARIANTS = {
     "simple-stopped",
+    "simple-killed",
+    "simple-archive",
     "simple-nats",
     "simple-postgres",
     "disk-stopped",
