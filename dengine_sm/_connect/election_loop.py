@@ -19,6 +19,7 @@ clients remain.
 from __future__ import annotations
 
 import asyncio
+import decimal
 import logging
 import math
 import os
@@ -26,6 +27,7 @@ from contextlib import AsyncExitStack
 
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
+from dengine_sm._base.service_decimals import SERVICE_CONTEXT
 from dengine_sm._base.signatures import attribute
 from dengine_sm._connect.election import Action, Failed, Happened, HostMet, SuccessorAnnounced
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
@@ -65,8 +67,10 @@ logger = logging.getLogger("dengine_sm.connect")
 class ElectionLoop:
     """Carries out the election's decisions for one process, in its background thread."""
 
-    def __init__(self, hosting: Hosting, part: HostPart) -> None:
-        self.hosting, self._part = hosting, part
+    def __init__(
+        self, hosting: Hosting, part: HostPart, decimal_context: decimal.Context | None = None
+    ) -> None:
+        self.hosting, self._part, self._decimal_context = hosting, part, decimal_context
         self.failures, self._processes = StartFailures(hosting), LiveProcesses(hosting)
         self._runner = NodeRunner(hosting, part, self._processes)
         self._is_outdated = False
@@ -89,6 +93,7 @@ class ElectionLoop:
     async def run(self) -> None:
         """Host or stand by, until `close`."""
         OWNER.set(self.hosting)
+        SERVICE_CONTEXT.set(self._decimal_context)
         try:
             if self.hosting.directory.host:
                 self.hosting.note_command()

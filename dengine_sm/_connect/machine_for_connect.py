@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import decimal
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
@@ -32,6 +33,15 @@ class Settings:
     local_queries: bool | None
     is_readonly: bool
     max_staleness_s: float
+    program_context: decimal.Context = attrs.field(factory=decimal.getcontext)
+    """The `decimal` context of the code that has called `connect`, which may still change it."""
+
+    def service_context(self, directory: Directory) -> decimal.Context:
+        """Return a copy of the `decimal` context for the service that the caller opens now.
+
+        Without `serve()`, any call may open it, from any thread and within any `localcontext`.
+        """
+        return (decimal.getcontext() if directory.is_served else self.program_context).copy()
 
 
 class Hosted(Protocol):

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol
 
+from dengine_sm._base.service_decimals import service_context
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import Worker
 from dengine_sm.application._deploy.coordinator import Deployer
@@ -21,12 +22,13 @@ from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.due_timers import SharedBacklog
 from dengine_sm.application._runtime.effects import Effect
 from dengine_sm.application._runtime.executor import Answer, Evaluation
+from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._runtime.state import ApplicationState, Chore
 from dengine_sm.application._runtime.watchdog import TimerNote
 from dengine_sm.application._runtime.write_lease import Attempts, WriteLease
 from dengine_sm.application._tasks.scheduler import TaskRunner
 from dengine_sm.application._tasks.workers import report_parked
-from dengine_sm.application.failures import SchemaError, answer_of, outdated
+from dengine_sm.application.failures import SchemaError, _CrashAnswer, answer_of, outdated
 from dengine_sm.contract import ApplyResult, EvaluationContext, Outcome
 from dengine_sm.errors import (
     CommitLogError,
@@ -85,6 +87,8 @@ class Evaluator:
         self._is_visitor = visit is not None and visit.is_visitor
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
+        self._decimal_context = service_context()
+        self._failures = FailureLog()
         self._worker = Worker(_THREAD)
         self._lease = WriteLease(context, self._append)
         self._attempts = Attempts()
@@ -325,6 +329,9 @@ class Evaluator:
         if not isinstance(request, bytes) and request.name in operations:
             # Counted here, because a command that loses a conflict is evaluated again.
             self._evaluated.metrics.add_answer("command", request.name, answer, request.began_s)
+            # A caller may swallow the error, as some web servers do. A tool prints it itself.
+            if type(value) is _CrashAnswer and not self._is_visitor:
+                self._failures.add(value.cause(), "the command %s has crashed", request.name)
         if isinstance(request, bytes) or not request.is_local:
             return ApplyResult(index, _OUTCOMES[succeeded], value)
         return value if succeeded else operations[request.name].error_in(value)
@@ -346,6 +353,7 @@ class Evaluator:
             self._evaluation, self._evaluated = state.new_evaluation(), state
         evaluation = self._evaluation
         evaluation.is_visitor = not self._deployer.is_service
+        evaluation.decimal_context = self._decimal_context
         evaluation.check_code = self._deployer.role.check_command
         # Only one node at a time runs timers, so that one that hangs stops no other.
         evaluation.timers.is_measured, evaluation.timers.passed_before = True, self._passed
@@ -420,7 +428,9 @@ class Evaluator:
         """Commit a short chore on a new evaluation, since a thread may still use the old one."""
         await self._lease.acquire(True)
         state = self._state()
-        effect, _ = state.evaluate(state.new_evaluation(), (), self._present(), chore)
+        evaluation = state.new_evaluation()
+        evaluation.decimal_context = self._decimal_context
+        effect, _ = state.evaluate(evaluation, (), self._present(), chore)
         with _without_commands():
             return (await self._append_effect(effect)).succeeded
 

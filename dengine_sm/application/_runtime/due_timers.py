@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from decimal import localcontext
 from typing import TYPE_CHECKING
 
 from dengine_sm._base.codec import decode_prefix
@@ -98,7 +99,8 @@ class DueTimers:
             if not (schedule and schedule.skips(timer, evaluation.time_ms)):
                 self.note(number)
                 try:
-                    self.run(number, timer, (*seed, number))
+                    with localcontext(evaluation.decimal_context):
+                        self.run(number, timer, (*seed, number))
                 finally:
                     self.note(0)
             if schedule and number not in timers:  # otherwise it is quarantined or postponed

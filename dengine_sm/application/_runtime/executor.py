@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from copy import deepcopy
+from decimal import Context
 from functools import lru_cache, partial
 from threading import get_ident
 from typing import Any
@@ -75,6 +76,8 @@ class Evaluation:
         """Whether only the requests run, without timers and maintenance."""
         self.check_code: Callable[[bytes | None, Code], None] = lambda service, command: None
         """Doubts a visitor's command, given the row `SERVICE`."""
+        self.decimal_context: Context | None = None
+        """The service's context, for the code that has no caller; None for the present one."""
         self.scope: Scope
         self._schema: bytes | None = None
         self._bind_older = lru_cache(16)(lambda b, keys: Binding(newest, self.rows, b.limits, keys))

@@ -1,4 +1,4 @@
-"""Logs the failures of timers and tasks, which have no caller to report to."""
+"""Logs the failures of timers and tasks, and the crashes of commands."""
 
 from __future__ import annotations
 

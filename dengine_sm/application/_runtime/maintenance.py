@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from decimal import localcontext
 from typing import TYPE_CHECKING
 
 from dengine_sm.application._containers.containers import collect
@@ -36,7 +37,7 @@ def convert(evaluation: Evaluation, most: int) -> None:
     """Convert some values to the present schema; an error pauses the conversion."""
     if evaluation.rows.get(CONVERTING) and not evaluation.conversion_error:
         try:
-            with evaluation.watchdog.converting():
+            with evaluation.watchdog.converting(), localcontext(evaluation.decimal_context):
                 migration.convert_some(evaluation.rows, evaluation.scope.binding, most)
         except (ConversionFailed, NotInForceError, NewerDataError, ValueError) as exc:
             evaluation.conversion_error = str(exc)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
+from decimal import localcontext
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.service_decimals import service_context
 from dengine_sm.application._containers.containers import length_in
 from dengine_sm.application._containers.layout import (
     CLOCK,
@@ -175,9 +177,10 @@ class ApplicationState(ReadableState):
     def rehearsing(self) -> Iterator[Callable[[Target, Report], None]]:
         """Pin the rows; yield what checks a deploy on them, in any thread, until the block ends."""
         rehearsal = self._rehearsal()  # first, so that it is told of all later writes
+        context = service_context()
 
         def rehearse(target: Target, report: Report) -> None:
-            with self._storage.errors("read"):
+            with self._storage.errors("read"), localcontext(context):
                 rehearsal.changes(rows, target, report)
 
         with self.pinned() as rows:
@@ -221,7 +224,8 @@ class ApplicationState(ReadableState):
             if time_ms < progress.time_ms:
                 evaluation.stay_behind(progress.time_ms)
             if chore is not None:
-                chore(evaluation)
+                with localcontext(evaluation.decimal_context):
+                    chore(evaluation)
             answers = evaluation.run_batch(requests, int.from_bytes(id, "big"))
             requests = requests[: len(answers)]
             if not evaluation.is_visitor:

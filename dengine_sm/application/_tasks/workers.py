@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import decimal
 import inspect
 import logging
 import os
@@ -21,6 +22,7 @@ import attrs
 
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.loop_thread import loop_for_user
+from dengine_sm._base.service_decimals import service_context
 from dengine_sm._base.tracing import Carrier
 from dengine_sm._base.unawaited import TASK_CALLS, Call, TaskCalls
 from dengine_sm.application._model import spans
@@ -95,6 +97,7 @@ class Attempts:
     def __init__(self, machine: object, on_outcome: Callable[[], None], note: Path | None) -> None:
         self._machine, self._note = machine, TaskNote(note)
         self._is_strict: bool = getattr(machine, "__is_strict__", False)
+        self._decimal_context = service_context()
         self.signatures: list[list[Any]] = []
         """Of the stored tasks, as far as they were added."""
         self.missing: dict[Any, tuple[str, str]] = {}
@@ -242,6 +245,7 @@ class Attempts:
         return self._waiting.get()
 
     def _call(self, key: Any, running: _Running, stored: list[Any]) -> None:
+        decimal.setcontext(self._decimal_context.copy())
         try:
             call = arguments_in(lambda _: stored_call(stored, self.signatures, self._machine), [])
         except MissingTaskError:

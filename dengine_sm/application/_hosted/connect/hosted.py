@@ -93,7 +93,8 @@ class HostedMachine:
         from dengine_sm.application._hosted.connect.host_part import MachineHostPart
         from dengine_sm.application._hosted.connect.router import MachineRouter
 
-        election = (
-            ElectionLoop(hosting, MachineHostPart(self.cls, hosting, local)) if hosting else None
-        )
+        election = None
+        if hosting is not None:
+            part = MachineHostPart(self.cls, hosting, local)
+            election = ElectionLoop(hosting, part, settings.service_context(hosting.directory))
         return MachineDispatcher(MachineRouter(client, election), local)

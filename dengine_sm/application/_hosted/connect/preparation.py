@@ -18,10 +18,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import cast
 
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
+from dengine_sm._base.service_decimals import service_context
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.host import Hosting
 from dengine_sm._loader.load import ON
@@ -31,6 +33,7 @@ from dengine_sm.application._deploy.head_start import HeadStart
 from dengine_sm.application._deploy.progress import SHOW_S, CheckProgress
 from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.application._hosted.connect.local_reads import LocalReader
+from dengine_sm.application._model.decimals import run_in
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.errors import ClientError, DEngineError
@@ -117,7 +120,8 @@ class Preparation:
             sample = cast("Application", builder().source().sample())
             head_start = HeadStart(self._machine, sample.state.limits)
             reader = self._choose_reader()
-            work = in_daemon(lambda: self._check(reader, head_start), "dengine-sm-deploy")
+            check = partial(run_in, service_context(), self._check, reader, head_start)
+            work = in_daemon(check, "dengine-sm-deploy")
             try:
                 while not (await asyncio.wait([work], timeout=SHOW_S))[0]:
                     note.show(self._progress.latest)

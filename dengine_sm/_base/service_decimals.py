@@ -1,0 +1,29 @@
+"""The `decimal` context that a program had when it started its service.
+
+Timers, tasks and conversions have no caller whose context they could use, so they use this one.
+"""
+
+from __future__ import annotations
+
+import decimal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+SERVICE_CONTEXT: ContextVar[decimal.Context | None] = ContextVar("service decimals", default=None)
+"""`connect` sets it in its background thread; otherwise a node sets it for its own tasks."""
+
+
+def service_context() -> decimal.Context:
+    """Return a copy of the service's context; outside a node, of the present one."""
+    return (SERVICE_CONTEXT.get() or decimal.getcontext()).copy()
+
+
+@contextmanager
+def starting_service() -> Iterator[None]:
+    """Fix the service's context for the asyncio tasks that the block creates."""
+    token = SERVICE_CONTEXT.set(service_context())
+    try:
+        yield
+    finally:
+        SERVICE_CONTEXT.reset(token)
