@@ -8,7 +8,7 @@ from fastapi import FastAPI, Header, Request
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel
 
-from dengine_sm import ClientError, DEngineError, Rejected, connect_async
+from dengine_sm import ClientError, CommitLogError, DEngineError, Rejected, connect_async
 from tickets.shop import DATA, Booking, Shop, Ticket, status_of
 
 shop = connect_async(Shop, DATA)
@@ -63,6 +63,7 @@ async def ready() -> JSONResponse:
 
 @app.exception_handler(Rejected)
 @app.exception_handler(ClientError)
+@app.exception_handler(CommitLogError)
 async def refuse(request: Request, error: Exception) -> JSONResponse:
     """Turn an error into its status."""
     return JSONResponse({"detail": str(error)}, status_of(error))

@@ -7,7 +7,7 @@ from django.http.response import HttpResponseBase
 from django.urls import path
 from pydantic import ValidationError
 
-from dengine_sm import ClientError, Rejected, connect
+from dengine_sm import ClientError, CommitLogError, Rejected, connect
 from tickets.shop import DATA, Booking, Shop, status_of
 
 shop = connect(Shop, DATA)
@@ -25,7 +25,7 @@ def book(request: HttpRequest) -> HttpResponseBase:
         ticket = shop.once(key).execute(Shop.book, Booking.model_validate_json(request.body))
     except ValidationError as error:
         return JsonResponse({"detail": str(error)}, status=422)
-    except (Rejected, ClientError) as error:
+    except (Rejected, ClientError, CommitLogError) as error:
         return JsonResponse({"detail": str(error)}, status=status_of(error))
     return JsonResponse(ticket.model_dump(mode="json"), status=201)
 

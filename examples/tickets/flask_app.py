@@ -4,7 +4,7 @@ from flask import Flask, request
 from flask.typing import ResponseReturnValue
 from pydantic import ValidationError
 
-from dengine_sm import ClientError, Rejected, connect
+from dengine_sm import ClientError, CommitLogError, Rejected, connect
 from tickets.shop import DATA, Booking, Shop, status_of
 
 shop = connect(Shop, DATA)
@@ -21,6 +21,6 @@ def book() -> ResponseReturnValue:
         ticket = shop.once(key).execute(Shop.book, Booking.model_validate_json(request.data))
     except ValidationError as error:
         return {"detail": str(error)}, 422
-    except (Rejected, ClientError) as error:
+    except (Rejected, ClientError, CommitLogError) as error:
         return {"detail": str(error)}, status_of(error)
     return ticket.model_dump(mode="json"), 201

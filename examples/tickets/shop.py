@@ -10,6 +10,7 @@ from pydantic import BaseModel, Field
 
 from dengine_sm import (
     ClientError,
+    CommitLogError,
     DeployPending,
     IdempotencyKeyReused,
     Machine,
@@ -116,8 +117,8 @@ def deliver(message_id: str, email: str, number: int, body: str = "Enjoy the sho
 
 
 def status_of(error: Exception) -> int:
-    """Return the HTTP status for a `Rejected` or a `ClientError`."""
-    if isinstance(error, ClientError | DeployPending):  # temporary, so the caller should retry
-        return 503
+    """Return the HTTP status for a `Rejected`, a `ClientError` or a `CommitLogError`."""
+    if isinstance(error, ClientError | CommitLogError | DeployPending):
+        return 503  # temporary, so the caller should retry
     statuses = {NoSuchTicket: 404, SeatTaken: 409, IdempotencyKeyReused: 422}
     return next((status for kind, status in statuses.items() if isinstance(error, kind)), 400)

@@ -8,7 +8,7 @@ from typing import NoReturn
 import httpx
 import pytest
 
-from dengine_sm import DeployPending, Sandbox, sandbox
+from dengine_sm import CommitLogError, DeployPending, Sandbox, sandbox
 from tickets import api, django_app, flask_app
 
 URL = "http://localhost"
@@ -83,6 +83,17 @@ async def test_a_pending_deploy_is_temporary(
     client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(type(api.shop), "once", wait_for_deploy)
+
+    assert (await book(client, "a")).status_code == 503
+
+
+async def test_an_unreachable_log_is_temporary(
+    client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*args: object) -> NoReturn:
+        raise CommitLogError("the log is out of reach")
+
+    monkeypatch.setattr(type(api.shop), "once", fail)
 
     assert (await book(client, "a")).status_code == 503
 

@@ -30,6 +30,10 @@ SUBSCRIPTION = """
         self.has_month_ended = True
 
     @command
+    def crash(self) -> None:
+        del self.tickets[-1]
+
+    @command
     def renew(self) -> None:
         if self.has_month_ended:
             self.book(Booking(show=date(2029, 1, 1), seat=1, email="subscriber"))
@@ -44,6 +48,10 @@ async def worker():
 @app.get("/metrics")
 async def metrics():
     return {metrics}
+
+@app.get("/receipts/{{number}}")
+async def has_receipt(number: int):
+    return await shop.query(Shop.has_receipt, number)
 
 @app.post("/commands/{{name}}")
 async def run(name: str):
@@ -135,6 +143,8 @@ def shop_releases(guide):
     tuning = f"import gc; {guide.code('gc.freeze')}; {guide.code('gc.set_threshold')}"
     in_workers = f"if 'GUNICORN_CMD_ARGS' in os.environ: exec({SLOW_START + tuning!r})\n"
     first = "from datetime import timedelta\n" + guide.blocks[0] + SUBSCRIPTION + guide.blocks[1]
+    first = edited(first, f"timeout_s={guide.timeout_s}", "timeout_s=10")
+    guide.timeout_s = 10  # the test's slow start has to outlast it
     first += in_workers + SHOP_ROUTES.format(metrics=guide.code(".metrics()"))
     second = edited(first, "max_length=254)\n", "max_length=254)\n    gate: str = 'north'\n")
     second = edited(second, 'indexes=["email"]', 'indexes=["email", "seat"]')
@@ -192,6 +202,10 @@ def test_the_web_service(tmp_path, monkeypatch):
             check_dashboard(guide)
             assert "dengine_sm_up 1" in service.ask("/metrics")
             until(lambda: "tasks" not in status()["machine"], "all receipts", interval_s=0.07)
+
+            assert service.ask("/receipts/1") is True
+            assert service.ask("/commands/crash", True) is None
+            assert re.search(r"(?s)crash has crashed\nTraceback.*KeyError: -1", service.output)
 
             # The timer and its task run, and the disk dies before the next upload.
             service.step = "restore"
