@@ -33,6 +33,7 @@ from dengine_sm.application._json.pydantic_rules import Rules, rules_of
 from dengine_sm.application._json.writing import json_of
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import TOO_DEEP, Type, check_nesting
+from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar
 from dengine_sm.application._types.structures import Model, NamedItems, Record, Structure, TypedKeys
 from dengine_sm.application._types.values import call_codec
@@ -159,8 +160,8 @@ _PLAIN: dict[type, tuple[set[type], Callable[[Any], Any]]] = {
     float: ({int, float, Decimal, str}, _float),
     Decimal: ({int, float, Decimal, str}, lambda value: Decimal(str(value))),
     bytes: ({str, dict}, _bytes),
-    datetime: ({str}, datetime_of),
-    date: ({str}, date_of),
+    plain_class(datetime): ({str}, datetime_of),
+    plain_class(date): ({str}, date_of),
     time: ({str}, time_of),
     timedelta: ({str}, duration),
     UUID: ({str}, UUID),

@@ -7,12 +7,14 @@ from collections import abc
 from collections.abc import Callable
 from typing import Any, get_origin
 
+from dengine_sm.application._types import frozen_dates
+
 CONCRETE: dict[Any, type] = {
     **dict.fromkeys((abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence), list),
     **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
     **dict.fromkeys((abc.Set, abc.MutableSet), set),
 }
-_SPELLINGS = {
+_SPELLINGS = frozen_dates.SPELLINGS | {
     spelling: concrete.__name__
     for cls, concrete in CONCRETE.items()
     # `typing.Set` is the built-in class.
@@ -30,7 +32,7 @@ def concrete_origin(hint: Any) -> Any:
 
 
 def concrete_repr(hint: Any) -> str:
-    """Return the `repr` that a hint would have with built-in collections."""
+    """Return the `repr` that a hint would have with built-in collections and plain dates."""
     return re.sub(r"[\w.]+", lambda found: _SPELLINGS.get(found[0], found[0]), repr(hint))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import date
 from enum import Enum, Flag, IntFlag
 from functools import reduce
 from math import isfinite
@@ -29,11 +30,11 @@ from dengine_sm.application._types.base import (
     added,
     dict_contents,
 )
+from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.generated import Convert, tuple_converter
 from dengine_sm.application._types.misfits import at_item
 from dengine_sm.application._types.scalars import (
     ACCEPTED,
-    AWARE,
     SCALARS,
     Codec,
     checker,
@@ -59,7 +60,8 @@ class Scalar(Type):
     def __init__(self, cls: type, codec: Codec, *also: type) -> None:
         super().__init__(cls.__name__, *ACCEPTED.get(cls, [cls]), *also)
         self.cls, self.kind, self._own_codec = cls, self.name, codec
-        self._is_exact = cls in SCALARS and codec is not AWARE  # some zones become offsets
+        # Some zones become offsets, and the classes of freezegun become plain ones.
+        self._is_exact = cls in SCALARS and not issubclass(cls, date)
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
         return self._own_codec
@@ -389,7 +391,9 @@ class OneOf(Type):
         by_class = {cls: members_for(cls) for cls in self.classes}
 
         def member_of(value: Any) -> tuple[str, Any]:
-            *first, last = by_class.get(type(value)) or members_for(type(value)) or [""]
+            *first, last = (
+                by_class.get(type(value)) or members_for(plain_class(type(value))) or [""]
+            )
             for name in first:
                 try:
                     return name, codecs[name].encode(value)
@@ -417,7 +421,7 @@ class OneOf(Type):
             return codecs[bare].decode(data) if bare else self._only_fit(codecs, data)
 
         def identify(value: Any) -> Any:
-            for name in [*by_class.get(type(value), ()), *sorted(codecs)]:
+            for name in [*by_class.get(plain_class(type(value)), ()), *sorted(codecs)]:
                 with suppress(TypeError):
                     data = codecs[name].identify(value)
                     # Only values of a class of their own can equal no other member's.

@@ -14,9 +14,10 @@ from zoneinfo import ZoneInfo
 
 import attrs
 
+from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.zones import FIXED, in_zone, name_of
 
-EPOCH = datetime.fromtimestamp(0, UTC)
+EPOCH = plain_class(datetime).fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _ZONE_AT, _LONGEST_PLAIN = len("2030-01-31T20:00:00.000000"), 32
 _ZONE = re.compile(r"(?:\d{3}){1,100}")
@@ -77,7 +78,7 @@ def checker(*classes: type) -> Callable[[Any], Any]:
     accepted, name = frozenset(classes), classes[0].__name__
 
     def check(value: Any) -> Any:
-        if type(value) in accepted:
+        if type(value) in accepted or plain_class(type(value)) in accepted:
             return value
         raise TypeError(f"expected {name}, observed {value!r:.80}")
 
@@ -124,7 +125,7 @@ def _aware(value: datetime) -> str:
 
 
 def _zoned(text: str) -> datetime:
-    value = datetime.fromisoformat(text)
+    value = EPOCH.fromisoformat(text)  # a plain one, also under freezegun
     if len(text) > _LONGEST_PLAIN and (found := _ZONE.match(text, _ZONE_AT)) and value.tzinfo:
         # If this host lacks the zone, or has other rules for it, the instant still holds.
         with suppress(LookupError, ValueError, OSError, OverflowError):
@@ -164,16 +165,16 @@ def _native(cls: type) -> Codec:
     return Codec(check, check)
 
 
-AWARE = converted(datetime, _aware, _zoned)
-_DATE = converted(date, date.isoformat, date.fromisoformat)
+AWARE = converted(plain_class(datetime), _aware, _zoned)
+_DATE = converted(plain_class(date), date.isoformat, plain_class(date).fromisoformat)
 _TIME = converted(time, _time_text, time.fromisoformat)
 ACCEPTED: dict[type, tuple[type, ...]] = {int: (int, bool), float: (float, int, bool)}
 """What mypy accepts for an annotation besides the class itself."""
 SCALARS: dict[type, Codec] = {
     **{cls: _native(cls) for cls in (int, float, bool, bytes, NoneType)},
     str: Codec(_encode_text, _check_text),
-    datetime: AWARE,
-    date: attrs.evolve(_DATE, identify=lambda value: {"D": _DATE.encode(value)}),
+    plain_class(datetime): AWARE,
+    plain_class(date): attrs.evolve(_DATE, identify=lambda value: {"D": _DATE.encode(value)}),
     time: attrs.evolve(_TIME, identify=_identify_time),
     timedelta: converted(timedelta, lambda d: d // _MICROSECOND, lambda n: n * _MICROSECOND),
     Decimal: converted(Decimal, str, _decimal),

@@ -25,6 +25,7 @@ from dengine_sm.application._types.base import (
     NotInForceError,
     Type,
 )
+from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.hints import JSON, is_alias, unaliased, unqualified
 from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar, array
 from dengine_sm.application._types.scalars import SCALARS, Codec
@@ -72,7 +73,8 @@ def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
     A `datetime` keeps its instant. A `ZoneInfo`, or a zone with an IANA name from pytz, dateutil or
     pendulum, is read back as the `ZoneInfo` of that name, and a fixed offset as a `timezone`. A
     `time` has no zone, or a fixed offset. As a key, a `NamedTuple` equals the plain tuple. A
-    `TypedDict` may use `NotRequired` and `total=False`.
+    `TypedDict` may use `NotRequired` and `total=False`. A `date` or `datetime` from freezegun is
+    stored as a plain one; any other subclass is refused.
 
     A result, or a field of a `Rejected`, is converted to its annotated class where that loses no
     data. This holds at any depth, and also within an argument of a mutable type:
@@ -182,7 +184,7 @@ class _Reader:
         )
 
     def _of_class(self, cls: type, hint: Any) -> Type | None:
-        cls = pydantic_support.stand_in(cls) or cls
+        cls = plain_class(pydantic_support.stand_in(cls) or cls)
         if cls in SCALARS:
             return Scalar(cls, SCALARS[cls])
         if issubclass(cls, Enum):

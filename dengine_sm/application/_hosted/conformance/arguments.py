@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from dengine_sm.application import Machine, Operation
 from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.abstract import CONCRETE
+from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.hints import is_alias, unqualified
 from dengine_sm.application._types.structures import structure_for
 from dengine_sm.application._types.values import (
@@ -148,7 +149,7 @@ class _Maker:
         origin, parts = get_origin(hint) or hint, get_args(hint)
         origin = CONCRETE.get(origin, origin) if isinstance(origin, type) else origin
         for known, strategy in self._values.items():  # a hint may be unhashable
-            if known == hint:
+            if plain_class(known) == plain_class(hint):
                 return strategy
         if is_alias(hint) or (isinstance(origin, type) and structure_for(origin)):
             return self._named(hint, level)
