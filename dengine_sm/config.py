@@ -12,8 +12,9 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, cast
 
 import attrs
 from attrs.validators import ge, instance_of, lt, min_len
@@ -50,6 +51,14 @@ def _data_dir(text: str) -> Path:
         raise ValueError(str(exc)) from None
 
 
+def _directory(value: str | os.PathLike[str]) -> Path:
+    """Return a path. What is none stays as it is, and the start of a node refuses it."""
+    if not isinstance(value, Path):  # the default has to keep its identity
+        with suppress(ConfigError, TypeError):
+            return location_text.directory_path(os.fspath(value))
+    return cast("Path", value)
+
+
 _BATCHES = "the node sizes its queue and batches itself"
 _TRIGGER = "the size of the log triggers snapshots, see [snapshot] min_log_bytes"
 _CERTIFICATES = "the node no longer checks conformance certificates"
@@ -76,7 +85,9 @@ class NodeSection:
 
     name: str = attrs.field(default=defaults.NODE_NAME, validator=min_len(1))
     """The name of the node in messages and in `status`."""
-    data_dir: Path = attrs.field(default=defaults.DATA_DIR, metadata={"parse": _data_dir})
+    data_dir: Path = attrs.field(
+        default=defaults.DATA_DIR, converter=_directory, metadata={"parse": _data_dir}
+    )
     """The directory of the log, the state and the snapshots.
 
     A relative path starts at the working directory.
@@ -152,20 +163,29 @@ class SnapshotSection:
     """
 
 
-def _limit(value: object, field: Any) -> Any:
+def _number(name: str, value: object, zero: float) -> Any:
     """Return the number that a size or a duration stands for."""
     if value is defaults.NO_AGE or value is defaults.ONE_LIMIT:
         return value
     try:
         # Adding 0 refuses what is no number.
-        return number_of(field.name, value) + 0 * field.default
+        return number_of(name, value) + zero
     except (TypeError, ValueError) as exc:
         cause = exc if isinstance(value, str) else f"expected a number, {observed_text(value)}"
-        raise ValueError(f"{field.name}: {cause}") from None
+        raise ValueError(f"{name}: {cause}") from None
 
 
-_WITH_UNIT: Any = {"converter": attrs.Converter(_limit, takes_field=True)}
-_LIMIT: Any = {**_WITH_UNIT, "validator": ge(0)}
+# Type checkers read what a constructor accepts from the parameter of each converter.
+def _max_age_s(value: float | str | timedelta) -> float:
+    return cast("float", _number("max_age_s", value, 0.0))
+
+
+def _max_bytes(value: float | str) -> int:
+    return cast("int", _number("max_bytes", value, 0))
+
+
+def _interval_s(value: float | str | timedelta) -> float:
+    return cast("float", _number("interval_s", value, 0.0))
 
 
 @attrs.frozen
@@ -187,12 +207,12 @@ class HistorySection:
         keep that retention.
     """
 
-    max_age_s: float = attrs.field(default=defaults.NO_AGE, **_LIMIT)
+    max_age_s: float = attrs.field(default=defaults.NO_AGE, converter=_max_age_s, validator=ge(0))
     """Keep the history for this long, such as `30d`, unless it exceeds `max_bytes`.
 
     In Python, it may also be a `timedelta`.
     """
-    max_bytes: int = attrs.field(default=0, **_LIMIT)
+    max_bytes: int = attrs.field(default=0, converter=_max_bytes, validator=ge(0))
     """Keep this much of the history, such as `10GB`, unless it is older than `max_age_s`."""
 
     def __getstate__(self) -> dict[str, object]:
@@ -222,10 +242,10 @@ def _init_history(self: HistorySection, /, *args: Any, **kwargs: Any) -> None:
 HistorySection.__init__ = _init_history  # type: ignore[method-assign, assignment]  # attrs does not tell what was passed
 
 
-def _target(value: object) -> str:
+def _target(value: str | os.PathLike[str] | Literal[False]) -> str:
     if value is False:
         return "off"
-    if not isinstance(value, str | os.PathLike):
+    if not isinstance(cast("object", value), str | os.PathLike):
         raise ValueError(f"target: expected a directory, a URL or 'off', {observed_text(value)}")
     return os.fspath(value)
 
@@ -256,7 +276,7 @@ class BackupSection:
 
     Beyond that, the backup gets a gap.
     """
-    interval_s: float = attrs.field(default=0.8, validator=_interval, **_WITH_UNIT)
+    interval_s: float = attrs.field(default=0.8, converter=_interval_s, validator=_interval)
     """The time between two uploads, from `10ms` to `1h`.
 
     A longer interval makes fewer requests, but a lost disk loses the commits of about that time.
@@ -317,6 +337,10 @@ def _listen_address(text: str) -> str:
     return _address(text)
 
 
+def _file_name(value: str | os.PathLike[str]) -> str:
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
+
+
 _ADDRESS, _LISTEN, _FILE = {"parse": _address}, {"parse": _listen_address}, {"parse": inputs.path}
 
 
@@ -348,11 +372,11 @@ class ServerSection:
     The answer to a command has no limit, because the command is committed by then. But a batch runs
     in parts of 1024 commands, and stops once their answers exceed this size.
     """
-    tls_cert: str = attrs.field(default="", metadata=_FILE)
+    tls_cert: str = attrs.field(default="", converter=_file_name, metadata=_FILE)
     """The file with the server's certificate. Together with `tls_key`, it enables TLS."""
-    tls_key: str = attrs.field(default="", metadata=_FILE)
+    tls_key: str = attrs.field(default="", converter=_file_name, metadata=_FILE)
     """The file with the private key of that certificate."""
-    tls_client_ca: str = attrs.field(default="", metadata=_FILE)
+    tls_client_ca: str = attrs.field(default="", converter=_file_name, metadata=_FILE)
     """The file with the CA bundle that verifies client certificates. It enables mTLS."""
     root_token: str = attrs.field(default="", repr=False, converter=inputs.token)
     """A token of at least 20 characters that has full access, for example to add users.
@@ -424,7 +448,7 @@ class NodeConfig:
 
 
 def load_config(
-    path: Path | None = None,
+    path: str | os.PathLike[str] | None = None,
     *,
     environ: Mapping[str, str] | None = None,
     overrides: Mapping[str, Any] = {},
@@ -565,11 +589,11 @@ def _check_scheme(listen: str, server: ServerSection) -> None:
         raise ConfigError(f"server.listen: {listen!r} {having} a certificate; expected {expected}")
 
 
-def _read(path: Path) -> dict[str, Any]:
+def _read(path: str | os.PathLike[str]) -> dict[str, Any]:
     import tomllib
 
     try:
-        return tomllib.loads(inputs.decode(Path(inputs.path(str(path))).read_bytes()))
+        return tomllib.loads(inputs.decode(Path(inputs.path(os.fspath(path))).read_bytes()))
     except (OSError, ValueError, RecursionError) as exc:
         raise ConfigError(f"{path}: cannot be read: {exc}") from exc
 
@@ -584,7 +608,7 @@ def _of_variable(place: list[str], text: str) -> Any:
     if field is None or not isinstance(default, str | Path):
         return _parse(text)
     # Paths and tokens have their own rules, which need the text as it is.
-    is_raw = isinstance(default, Path) or field.converter or field.metadata == _FILE
+    is_raw = isinstance(default, Path) or field.converter
     return text if is_raw else inputs.unquote(text)
 
 

@@ -259,3 +259,10 @@ def test_a_wrong_interval_of_a_backup_is_refused(value: str) -> None:
     (problem,) = problems_of(environ={"DENGINE_SM__BACKUP__INTERVAL_S": value})
 
     assert problem.startswith("backup.interval_s: ")
+
+
+def test_a_section_turns_text_into_a_path_and_a_path_into_text():
+    server = ServerSection(tls_cert=Path("cert.pem"), tls_key=Path("key.pem"))
+
+    assert NodeSection(data_dir="data").data_dir == Path("data")
+    assert (server.tls_cert, server.tls_key) == ("cert.pem", "key.pem")

@@ -108,7 +108,7 @@ class Client:
         *targets: str,
         timeout_s: float = 10.0,
         token: str | None = None,
-        user: tuple[str, str] | None = None,
+        user: tuple[str, str] | list[str] | None = None,
         ssl_context: ssl.SSLContext | None = None,
     ) -> None:
         if target is None:
@@ -617,7 +617,7 @@ def _addresses(urls: Iterable[str]) -> tuple[str, ...]:
         raise ConfigError(f"target: {exc}") from None
 
 
-def _login(token: str | None, user: tuple[str, str] | None) -> Mapping[str, str]:
+def _login(token: str | None, user: tuple[str, str] | list[str] | None) -> Mapping[str, str]:
     if token is not None and user is not None:
         raise TypeError("expected a token, or name and password, not both")
     if user is not None:

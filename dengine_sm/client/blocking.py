@@ -181,7 +181,7 @@ class BlockingClient(_Blocking[Client]):
         *targets: str,
         timeout_s: float = 10.0,
         token: str | None = None,
-        user: tuple[str, str] | None = None,
+        user: tuple[str, str] | list[str] | None = None,
         ssl_context: ssl.SSLContext | None = None,
     ) -> None:
         client = Client(

@@ -100,6 +100,28 @@ Based(limit=3).entry = Entry(1, 1, 0, 0, b"")
 Based().apply("5")  # wrong
 typing.assert_type(dengine_sm.without_node(Based, pathlib.Path()), Based)
 """.splitlines()
+LINES += """
+import datetime
+from dengine_sm import config
+history = config.HistorySection(max_age_s="30d", max_bytes="700MB")
+config.HistorySection(datetime.timedelta(days=1), 1024)
+config.HistorySection(max_age_s=60)
+config.HistorySection(max_bytes=datetime.timedelta(days=1))  # wrong
+typing.assert_type(history.max_age_s, float)
+typing.assert_type(history.max_bytes, int)
+backup = config.BackupSection(pathlib.Path("copy"), interval_s="5s")
+config.BackupSection(False, interval_s=datetime.timedelta(seconds=5))
+config.BackupSection(True)  # wrong
+typing.assert_type(backup.target, str)
+typing.assert_type(backup.interval_s, float)
+typing.assert_type(config.NodeSection(data_dir="data").data_dir, pathlib.Path)
+config.NodeSection(data_dir=7)  # wrong
+server = config.ServerSection(tls_cert=pathlib.Path("cert.pem"), tls_key="key.pem")
+typing.assert_type(server.tls_cert, str)
+config.SnapshotSection(min_log_bytes="64MB")  # wrong
+connect(Plain, config.load_config("node.toml"), history=history, backup=backup)
+connect(Plain, ["a:1", "b:1"], user=["ada", "secret"])
+""".splitlines()
 WRONG = {number for number, line in enumerate(LINES, 1) if line.endswith("# wrong")}
 
 

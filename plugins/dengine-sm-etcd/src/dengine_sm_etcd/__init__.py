@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -24,6 +25,10 @@ def _endpoints(given: Iterable[str] | str) -> tuple[str, ...]:
     return tuple(one.strip().lower() for one in listed if one.strip())
 
 
+def _file(given: str | os.PathLike[str] | None) -> Path | None:
+    return Path(given) if given else None
+
+
 @attrs.frozen(kw_only=True)
 class EtcdLogOptions:
     """`[log.options]` of the log `etcd`."""
@@ -38,11 +43,11 @@ class EtcdLogOptions:
     """Needs to read and write the prefix."""
     password: str = attrs.field(default="", repr=False)
     """Of the user."""
-    tls_ca: Path | None = None
+    tls_ca: Path | None = attrs.field(default=None, converter=_file)
     """CA bundle for verifying the members; without it, `https://` uses that of the system."""
-    tls_cert: Path | None = None
+    tls_cert: Path | None = attrs.field(default=None, converter=_file)
     """Client certificate."""
-    tls_key: Path | None = None
+    tls_key: Path | None = attrs.field(default=None, converter=_file)
     """Its key, unless the certificate's file has it."""
     max_request_bytes: int = attrs.field(default=1536 << 10, validator=[ge(64 << 10), le(16 << 20)])
     """The members' `--max-request-bytes`, which limits the size of a command."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import Any
@@ -23,10 +24,14 @@ def _stream_name(_: Any, attribute: attrs.Attribute[str], value: str) -> None:
         )
 
 
-def _addresses(given: list[str] | str) -> list[str]:
+def _addresses(given: list[str] | tuple[str, ...] | str) -> list[str]:
     """Split text at commas, as NATS's own tools do, and trim each address."""
     listed = given.split(",") if isinstance(given, str) else given
     return [one.strip().rstrip("/") for one in listed if one.strip()]
+
+
+def _file(given: str | os.PathLike[str] | None) -> Path | None:
+    return Path(given) if given else None
 
 
 def _shown(address: str) -> str:
@@ -86,13 +91,13 @@ class NatsLogOptions:
     """User name at the servers."""
     password: str | None = attrs.field(default=None, repr=False)
     """Password; better in DENGINE_SM__LOG__OPTIONS__PASSWORD than in a file."""
-    credentials: Path | None = None
+    credentials: Path | None = attrs.field(default=None, converter=_file)
     """A .creds file, in place of user and password."""
-    tls_ca: Path | None = None
+    tls_ca: Path | None = attrs.field(default=None, converter=_file)
     """CA bundle for verifying the servers' certificates; enables TLS."""
-    tls_cert: Path | None = None
+    tls_cert: Path | None = attrs.field(default=None, converter=_file)
     """This node's own certificate, if the servers ask for one."""
-    tls_key: Path | None = None
+    tls_key: Path | None = attrs.field(default=None, converter=_file)
     """The key of `tls_cert`."""
     timeout_s: float = attrs.field(default=30.0, validator=attrs.validators.gt(0))
     """Seconds of trying until servers count as silent; an election takes up to 10."""
