@@ -83,10 +83,19 @@ def newest_built_in(format: str) -> str | None:
 
 
 def rename_advice(stored: str, own: str) -> str:
-    """Return a sentence for a `Machine` that has met the data of another one; else nothing."""
-    if (data_name := data_name_in(stored)) is None or data_name_in(own) is None:
+    """Return a sentence for a class that has met the data of another one of its kind.
+
+    There is none between kinds, and for a custom format that is cut off before its version.
+    """
+    if (data_name := data_name_in(stored)) is not None and data_name_in(own) is not None:
+        return f". A class that was renamed needs data_name={data_name!r}"
+    if is_built_in(stored) or is_built_in(own) or not stored or stored.endswith("/"):
         return ""
-    return f". A class that was renamed needs data_name={data_name!r}"
+    declared = as_declared(stored)
+    return (
+        f". If the class or its format was renamed, set snapshot_format = {declared!r} in the "
+        f"class, or keep the new format and add readable_formats = ({declared!r},)"
+    )
 
 
 def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:

@@ -24,7 +24,7 @@ import click
 from dengine_sm._admin.restore import restore_range
 from dengine_sm._admin.visit import VISITOR, machine_for, visiting, visiting_in_place
 from dengine_sm._base.defaults import is_given
-from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
+from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of, rename_advice
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment
@@ -186,20 +186,21 @@ def _machine_of(
 ) -> Any:
     """Choose the state machine; a wrong one would publish wrong snapshots, or misread the data."""
 
-    def reads(chosen: Any) -> bool:
-        return format in NodeBuilder(config).state_machine(chosen).source().formats()
+    def formats_of(chosen: Any) -> list[str]:
+        return NodeBuilder(config).state_machine(chosen).source().formats()
 
     if machine is not None:
         chosen = import_machine(machine)
-        if format and not reads(chosen):
-            raise ConfigError(f"--machine {machine}: {place} has the format {format!r}")
+        if format and format not in (readable := formats_of(chosen)):
+            text = f"--machine {machine}: {place} has the format {format!r}"
+            raise ConfigError(text + rename_advice(format, readable[0]))
         return chosen
     chosen = machine_for(format)
     if chosen is not None and not (runs_code and data_name_in(format)):
         return chosen
     configured = config.state_machine.backend
     for name in (configured if is_given(configured) else "", stored.partition(ON)[0]):
-        if name in installed_entry_points(GROUP).names and reads(name):
+        if name in installed_entry_points(GROUP).names and format in formats_of(name):
             return name
     raise MissingCodeError(place, format)
 

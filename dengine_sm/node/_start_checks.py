@@ -92,7 +92,7 @@ def check_kind(readable: list[str], source: MachineSource, path: Path, format: s
     if format and old not in (new, as_declared(new)) and format not in readable:
         text = (
             f"{path}: holds the data of {old!r}, {source.name!r} has that of {new!r}; expected the "
-            "backend or --machine that it was written with"
+            "class, backend or --machine that it was written with"
         )
         raise ConfigError(text + rename_advice(format, readable[0]))
 
