@@ -11,6 +11,7 @@ from pathlib import Path
 
 import attrs
 
+from dengine_sm._base.setting_names import as_written
 from dengine_sm._connect.command_socket import MOST_BYTES
 from dengine_sm._connect.election import Happened
 from dengine_sm._connect.fingerprint import CodeFingerprint
@@ -137,7 +138,8 @@ class NodeRunner:
         transports = set[asyncio.Transport]()
         stack.callback(_close_all, transports)
         stack.push_async_callback(self._stop, node, servers)
-        await self._start_node(node)
+        with as_written(directory.written):
+            await self._start_node(node)
         if hosting.leave.is_set():  # it gives way, and must answer no call
             return node
         protocols: dict[Path, Callable[[], asyncio.Protocol]] = {

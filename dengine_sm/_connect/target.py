@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
@@ -29,6 +29,7 @@ from dengine_sm._base.location_text import expanded
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.password_masking import masked
 from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.setting_names import as_written
 from dengine_sm._locations.log_urls import is_cache, located, with_url
 from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.config import (
@@ -81,6 +82,8 @@ class Directory:
     """True for a client on a URL: a visitor is a node that deploys nothing and runs no jobs."""
     read_backup: Location | None = None
     """The continuous backup that a read-only connection reads; `path` then only names it."""
+    written: Mapping[str, str] = attrs.field(factory=dict, kw_only=True, eq=False)
+    """The arguments of `connect` that have set a key, by its dotted name; errors name these."""
 
     def with_required_data(self) -> Directory:
         """Apply `create=False` of `connect`."""
@@ -89,7 +92,8 @@ class Directory:
             config = attrs.evolve(config, node=attrs.evolve(config.node, require_data=True))
         else:
             config = attrs.evolve(config, log=attrs.evolve(config.log, create=False))
-        return attrs.evolve(self, config=config)
+        written = dict.fromkeys(("node.require_data", "log.create"), "create=False")
+        return attrs.evolve(self, config=config, written={**self.written, **written})
 
     def with_host(self, host: bool | None) -> Directory:
         """Apply this argument of `connect`."""
@@ -129,7 +133,8 @@ class Directory:
         if self.config.backup.target:
             raise ConfigError("backup: the configuration has a [backup] target already")
         config = attrs.evolve(self.config, backup=attrs.evolve(section, target=target))
-        config = located(config)
+        with as_written({"backup.target": "backup"}):
+            config = located(config)
         if name := checked_target(config, self.has_own_log):
             # The working directory may change before this process hosts.
             where = config.backup.target if inputs.scheme(name) else name
@@ -251,7 +256,8 @@ def resolve(where: Where, *, is_readonly: bool = False) -> Directory | tuple[str
         case Kind.SERVERS:
             return (location.text,)
         case Kind.LOG:
-            return _configured(with_url(_unconfigured(NodeSection()), location.text))
+            with as_written({"log.url": "where"}):
+                return _configured(with_url(_unconfigured(NodeSection()), location.text))
         case Kind.CONFIG:
             return _configured(load_config(location.path))
         case Kind.BACKUP:

@@ -104,6 +104,15 @@ def given_machine(machine: Any, section: StateMachineSection) -> MachineSource:
     return _checked(MachineSource(name, machine, declared_survives(machine)))
 
 
+def survival_text(survives: Survives) -> str:
+    """Say what a declaration means for a stored state; commands are durable in the log anyway."""
+    return {
+        Survives.NOTHING: "rebuilt from the log at each start",
+        Survives.KILL: "kept after a kill",
+        Survives.POWER_LOSS: "kept after power loss",
+    }[survives]
+
+
 def declared_survives(machine: object) -> Survives:
     """Return what a class or a factory declares that its state survives."""
     declared = attribute(machine, "survives")

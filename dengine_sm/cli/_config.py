@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import attrs
 import click
 
-from dengine_sm._base.inputs import printable
-from dengine_sm._base.password_masking import HIDDEN, masked
+from dengine_sm._base import location_text
+from dengine_sm._base.inputs import printable, scheme, unquote
+from dengine_sm._base.password_masking import HIDDEN, masked, shown_location
 from dengine_sm.cli._app import command, main
 from dengine_sm.cli._output import print_json
 from dengine_sm.cli._target import json_option
@@ -91,9 +93,9 @@ def config_show(file: Path | None, show_secrets: bool, as_json: bool) -> None:
     Secrets are printed as <hidden>, also in JSON. A node and `config check` refuse such a file
     until you fill them in, or set the variables that a comment at its top names.
 
-    The secrets are `root_token`, credentials in URLs, options that a plugin declares with
-    `repr=False`, and options whose names end in password, passwd, passphrase, secret, token or dsn.
-    An option is also hidden if its plugin does not declare it, or is not installed.
+    The secrets are `root_token`, URLs with a login or parameters, options that a plugin declares
+    with `repr=False`, and options whose names end in password, passwd, passphrase, secret, token or
+    dsn. An option is also hidden if its plugin does not declare it, or is not installed.
     """
     from dengine_sm.config import hidden_in, load_config, sections_to_toml
 
@@ -116,10 +118,23 @@ def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
 
     shown: dict[str, Any] = masked(document, NodeConfig)
     log, machine = shown["log"], shown["state_machine"]
-    log["options"] = _shown_options(log["options"], LogBackend, log["engine"])
+    for section, key in (("log", "url"), ("backup", "target")):
+        if shown_location(place := document[section][key]) == place == masked(place):
+            shown[section][key] = place
+    log["options"] = _shown_options(log["options"], LogBackend, _engine_of(document["log"]))
     backend = machine["storage"] or machine["backend"]
     machine["options"] = _shown_options(machine["options"], Backend, backend)
     return shown
+
+
+def _engine_of(log: dict[str, Any]) -> str:
+    """Return the name of the log that takes the options; a URL replaces `engine`."""
+    from dengine_sm.plugins import LogBackend, find_by_scheme
+
+    with suppress(ConfigError, PluginError):
+        if found := scheme(location_text.expanded(unquote(log["url"]))):
+            return find_by_scheme(LogBackend, found.partition("+")[0]).name
+    return str(log["engine"])
 
 
 def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, Any]:

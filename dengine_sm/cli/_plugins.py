@@ -8,13 +8,14 @@ from typing import Any
 import click
 
 from dengine_sm._backup.targets import check_url
-from dengine_sm._loader.load import backend_source
+from dengine_sm._loader.load import backend_source, survival_text
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._flags import without
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._target import json_option
 from dengine_sm.config import parse_options
+from dengine_sm.contract import Survives
 from dengine_sm.errors import PluginError
 from dengine_sm.plugins import (
     Backend,
@@ -31,7 +32,8 @@ from dengine_sm.plugins import (
 def backends(as_json: bool) -> None:
     """List the installed backends, commit logs and backup targets.
 
-    Exit code 3 if a plugin does not load.
+    Commands are durable in the log with every backend. The column `state` tells only whether a
+    start has to rebuild the state. Exit code 3 if a plugin does not load.
     """
     kinds: dict[str, Any] = {"log.engine": LogBackend, "backup": BackupBackend}
     found = [("state_machine.backend", one) for one in installed(Backend)]
@@ -48,7 +50,9 @@ def backends(as_json: bool) -> None:
         }
         for setting, one in found
     ]
-    print_result(as_json, rows, [list(rows[0]), *(list(row.values()) for row in rows)])
+    texts = {one.value: survival_text(one) for one in Survives}
+    shown = [[*(row | {"survives": texts.get(str(row["survives"]))}).values()] for row in rows]
+    print_result(as_json, rows, [["name", "setting", "distribution", "state", "summary"], *shown])
     if any(one.error for _, one in found):
         raise click.exceptions.Exit(_exit_codes.CONFIG)
 

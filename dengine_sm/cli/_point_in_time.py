@@ -82,4 +82,8 @@ def _described(pending: Pending) -> list[str]:
         return ["no task or timer would run again"]
     head = "these were pending then, and run there even if they have run since; --json lists each:"
     advice = "timers that are due run at the start, unless you restore with --cancel-timer ID"
-    return [head, *lines, advice, "to keep the tasks from running, set [node] run_tasks = false"]
+    switch = (
+        "to keep the tasks from running, pass run_tasks=False to connect, or set "
+        "DENGINE_SM__NODE__RUN_TASKS=false for any node"
+    )
+    return [head, *lines, advice, switch]

@@ -41,7 +41,7 @@ from dengine_sm.cli._target import (
     machine_option,
     target_option,
 )
-from dengine_sm.cli._types import InputFile, OutputFile, as_typed, file_name
+from dengine_sm.cli._types import InputFile, OutputFile, as_typed, file_name, note_flags
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError, PluginError
 from dengine_sm.node import Node, NodeBuilder
@@ -54,15 +54,29 @@ _SWITCH_S = 0.0001
 """After this time, a thread that scans yields to the event loop."""
 
 
+_FLAGS = {
+    "node.name": "--name",
+    "backup.target": "--backup",
+    "server.listen": "--listen",
+    "server.advertise": "--advertise-client-urls",
+    "server.quota_bytes": "--quota-backend-bytes",
+}
+_TLS_FLAGS = {
+    "tls_cert": "--cert-file",
+    "tls_key": "--key-file",
+    "tls_client_ca": "--trusted-ca-file",
+}
+
+
 def _not_empty(_context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
     if text is not None and not inputs.unquote(text):  # such as a variable that is not set
         raise click.BadParameter("expected a directory, a URL or off, observed an empty text")
     return text
 
 
-def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
+def _tls_option(field: str) -> Callable[[Function], Function]:
     return click.option(
-        flag,
+        _TLS_FLAGS[field],
         field,
         type=InputFile(dir_okay=False),
         callback=file_name,
@@ -100,9 +114,9 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
     metavar="URL",
     help="Overrides [server] advertise; of several, the first is used.",
 )
-@_tls_option("--cert-file", "tls_cert")
-@_tls_option("--key-file", "tls_key")
-@_tls_option("--trusted-ca-file", "tls_client_ca")
+@_tls_option("tls_cert")
+@_tls_option("tls_key")
+@_tls_option("tls_client_ca")
 @click.option(
     "--client-cert-auth",
     type=inputs.boolean,
@@ -157,7 +171,11 @@ def run(
         Target(target.location).require(Kind.DIRECTORY, Kind.LOG, advice=listen)
     server["advertise"] = next(iter(inputs.items(advertise_client_urls or "")), None)
     overrides = {f"server.{field}": value for field, value in server.items()}
-    config = target.config(overrides | {"node.name": name, "backup.target": backup})
+    overrides |= {"node.name": name, "backup.target": backup}
+    note_flags({key: flag for key, flag in _FLAGS.items() if overrides[key] is not None})
+    if any(server[field] is not None for field in _TLS_FLAGS):  # errors name them together
+        note_flags(_TLS_FLAGS)
+    config = target.config(overrides)
     if client_cert_auth and not config.server.tls_client_ca:
         raise ConfigError("--client-cert-auth: expected --trusted-ca-file as well")
     sys.setswitchinterval(_SWITCH_S)

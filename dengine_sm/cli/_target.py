@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._locations.parsing import Kind, Location, parse
-from dengine_sm.cli._types import InputFile, LocationText, is_piped
+from dengine_sm.cli._types import InputFile, LocationText, is_piped, note_flags
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -55,6 +55,10 @@ def config_option(help_text: str = "") -> Callable[[Function], Function]:
 def backend_option(help_text: str = "") -> Callable[[Function], Function]:
     """Add `--backend`, for `target_option`; without a text it is hidden."""
     return click.option("--backend", metavar="NAME", help=help_text, hidden=not help_text)
+
+
+_KEYS = {Kind.DIRECTORY: "node.data_dir", Kind.LOG: "log.url"}
+"""The key of the configuration that a target of each kind sets."""
 
 
 class Use(Enum):
@@ -183,6 +187,10 @@ def target_option(
             target = _chosen(options.pop("target"), given, *settings, may_override)
             if is_required and not target.spelling:
                 raise click.UsageError("Missing option '--target'.")
+            if target.kind in _KEYS and target.spelling.startswith("--"):
+                note_flags({_KEYS[target.kind]: target.spelling})
+            if target.backend is not None:
+                note_flags({"state_machine.backend": "--backend"})
             command(*args, target=target, **options)
 
         text = LocationText()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 _TASK_ID = "6f1c2a9e-54d7-4b0a-9c3e-8d27f0b1a645"
 _IDS_PER_COMMIT = 500
+_NOT_FAILED = {"failing": "which the node retries by itself", "parked": "which are quarantined"}
 
 
 @main.group(epilog=example("dengine-sm tasks list --target ./data --json"))
@@ -67,6 +69,19 @@ def _call(job: dict[str, Any]) -> str:
     return f"{job['name']}({', '.join(f'{k}={v}' for k, v in job['arguments'].items())})"
 
 
+def _tell_what_is_left(kind: str, action: str, states: Counter[str]) -> None:
+    """Say that `--failed` has found nothing, or has left out jobs that have failed too."""
+    notes = [] if states["failed"] else [f"no {kind} are in the state failed"]
+    for state, meaning in _NOT_FAILED.items():
+        if states[state]:
+            notes.append(
+                f"--failed leaves out {states[state]} in the state {state}, {meaning}; to {action} "
+                f"them now, give their IDs, which '{kind} list' shows"
+            )
+    for note in notes:
+        click.echo(note, err=True)
+
+
 def _add_change(group: click.Group, action: str, done: str, summary: str, sample: str) -> None:
     kind = str(group.name)
 
@@ -94,14 +109,15 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
 
         async def change_failed(client: Client) -> None:
             # All are listed first, so one that fails again is not retried again.
-            named = []
-            for one in await _read(client, kind):
+            named, listed = [], await _read(client, kind)
+            for one in listed:
                 if action == "retry" and (reason := one.get("cannot_retry")):
                     facts.append({"id": one["id"], "result": "skipped", "reason": reason})
                 elif one["state"] == "failed":
                     named.append(one["id"])
             for start in range(0, len(named), _IDS_PER_COMMIT):
                 await change(client, named[start : start + _IDS_PER_COMMIT])
+            _tell_what_is_left(kind, action, Counter(one["state"] for one in listed))
 
         given = [*dict.fromkeys(map(inputs.printable, ids))]
         try:

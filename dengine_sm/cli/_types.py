@@ -6,7 +6,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, redirect_stdout
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,11 +16,12 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.location_text import file_path
+from dengine_sm._base.setting_names import reworded
 from dengine_sm.files import storage_errors, sync_path
 
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")
 _STDOUT = ("-", "/dev/stdout", "/dev/fd/1")
-_TYPED = "dengine_sm.typed"
+_TYPED, _FLAGS = "dengine_sm.typed", "dengine_sm.flags"
 """Key in `Context.meta` of what the user typed, by the temporary file that stands in for it."""
 
 
@@ -149,12 +150,17 @@ def _temporary(typed: str, ctx: click.Context, name: str) -> Path:
     return path
 
 
+def note_flags(flags: Mapping[str, str]) -> None:
+    """Note the flags that have set keys of the configuration, by the dotted name of each key."""
+    click.get_current_context().meta.setdefault(_FLAGS, {}).update(flags)
+
+
 def as_typed(text: object) -> str:
-    """Return a path or a message with the names of pipes in place of their temporary files."""
-    shown = str(text)
-    for path, typed in click.get_current_context().meta.get(_TYPED, {}).items():
+    """Return a path or a message with pipes for their temporary files, and flags for their keys."""
+    shown, meta = str(text), click.get_current_context().meta
+    for path, typed in meta.get(_TYPED, {}).items():
         shown = shown.replace(path, typed)
-    return shown
+    return reworded(shown, meta.get(_FLAGS, {}))
 
 
 def _claim(stream: str, ctx: click.Context) -> None:

@@ -163,6 +163,35 @@ def test_all_failed_tasks_are_retried_at_once(tmp_path):
         next(one for one in office.watch(Office.states) if not one)
 
 
+@task
+def never_arrives() -> None:
+    raise OSError("no route")
+
+
+class Patient(Machine):
+    @command
+    def ask(self) -> None:
+        after_commit(never_arrives)
+
+    @query
+    def states(self) -> list[str]:
+        return [one.state for one in pending_tasks(self)]
+
+
+@pytest.mark.parametrize("action", ["retry", "cancel"])
+def test_the_flag_failed_tells_of_the_failing_tasks_that_it_leaves_out(tmp_path, action):
+    with connect(Patient, tmp_path) as office:
+        office.execute(Patient.ask)
+        next(one for one in office.watch(Patient.states) if one == ["failing"])
+
+        done = cli("tasks", action, "--failed", "--json", "--target", tmp_path)
+
+    assert done.stdout == ""
+    assert "no tasks are in the state failed" in done.stderr
+    assert "leaves out 1 in the state failing" in done.stderr
+    assert f"to {action} them now, give their IDs" in done.stderr
+
+
 def test_operators_list_retry_and_cancel_timers(tmp_path):
     with connect(Office, tmp_path) as office:
         parked = office.execute(Office.remind, "interrupted", timedelta())

@@ -117,6 +117,8 @@ def test_the_command_writes_a_document_and_a_page(tmp_path: Path) -> None:
     for shown in (page, finished.stdout):
         assert "does not apply" in shown
         assert "entries/s at 1,200 items" in shown
+        assert "rebuilt from the log at each start" in shown
+        assert "survives nothing" not in shown
 
 
 @pytest.mark.slow

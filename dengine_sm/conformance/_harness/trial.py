@@ -21,6 +21,7 @@ from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
 from dengine_sm._base.signatures import offered
+from dengine_sm._loader.load import survival_text
 from dengine_sm.conformance._fuzz.example_commands import Example, at_once, by_kind, find_examples
 from dengine_sm.conformance._fuzz.variations import varied
 from dengine_sm.conformance._harness.base_trial import BaseTrial
@@ -389,7 +390,7 @@ def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]
         def test(self: Any, trial: Trial) -> None:
             order = list(Survives)
             if order.index(trial.subject.survives) < order.index(needs):
-                not_bound(f"the state is declared to survive {trial.subject.survives.value}")
+                not_bound(f"as declared, the state is {survival_text(trial.subject.survives)}")
             with trial.judging(clause), closing(trial):
                 trial.run_check(trial, clause, functools.partial(function, self, trial))
 

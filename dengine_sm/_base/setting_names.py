@@ -1,0 +1,36 @@
+"""Lets an error name a setting as the user wrote it: as an argument of `connect`, or as a flag.
+
+A node knows only its configuration, so its errors name keys such as `[node] require_data`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+from dengine_sm.errors import ConfigError, DEngineError
+
+
+def reworded(text: str, written: Mapping[str, str]) -> str:
+    """Replace the keys in a message, given what the user wrote for each dotted name."""
+    for key, words in written.items():
+        section, _, field = map(re.escape, key.rpartition("."))
+        # A validator repeats the field after its place. A path or a quoted value is left alone.
+        forms = (
+            rf"\[{section}\] {field}|{section}\.{field}(?:: {field}(?=:))?" if section else field
+        )
+        text = re.sub(rf"(?<![^\s(])(?:{forms})(?=[\s:,;)]|$)", words, text)
+    return text
+
+
+@contextmanager
+def as_written(written: Mapping[str, str]) -> Iterator[None]:
+    """Reword the error of a block."""
+    try:
+        yield
+    except DEngineError as exc:
+        exc.args = tuple(reworded(one, written) if type(one) is str else one for one in exc.args)
+        if isinstance(exc, ConfigError):
+            exc.problems = tuple(reworded(one, written) for one in exc.problems)
+        raise
