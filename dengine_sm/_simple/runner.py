@@ -18,6 +18,7 @@ from dengine_sm._rejected import Rejected
 from dengine_sm._simple import sqlite
 from dengine_sm._simple.attributes import differences, outline_of, slots_of
 from dengine_sm._simple.definition import violation
+from dengine_sm._simple.lost_rejection import warn_of_lost_class
 from dengine_sm._simple.thread import MachineThread
 from dengine_sm.contract import (
     ApplyResult,
@@ -160,6 +161,7 @@ class Runner(ABC):
             answer: object = machine.apply(entry.data) if entry.data else None
         except Rejected as exc:
             self._end_transactions("rollback")
+            warn_of_lost_class(self.cls, "apply", exc)
             reason = str(exc).encode(errors="backslashreplace")
             return ApplyResult(entry.index, Outcome.REJECTED, reason)
         self._end_transactions("commit")
@@ -176,9 +178,11 @@ class Runner(ABC):
             answer: object = self.machine().query(query)
         except (QueryError, StorageError, NotRunningError):
             raise
+        except Rejected as exc:
+            warn_of_lost_class(self.cls, "query", exc)
+            raise QueryError(str(exc)) from exc
         except Exception as exc:
-            kind = "" if isinstance(exc, Rejected) else f"{type(exc).__name__}: "
-            raise QueryError(f"{kind}{exc}") from exc
+            raise QueryError(f"{type(exc).__name__}: {exc}") from exc
         finally:
             self._end_transactions("rollback")
         if not isinstance(answer, _BYTES):
