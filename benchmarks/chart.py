@@ -23,13 +23,11 @@ DATA = ROOT / "benchmarks/ratios.csv"
 FIGURES = ROOT / "benchmarks/figures.json"
 _PAGES = ("README.md", "docs/benchmarks.md")
 _HEADLINE = {
-    "custom, 10000 keys: 1 x 32 writers": "A custom machine on one host: writes of 32 threads",
-    "custom, 10000 keys: 3 x 10 writers, etcd": (
-        "The same on three hosts with etcd: 10 threads on each"
-    ),
-    "bookings, --workers 1": "A `Machine` in FastAPI: bookings of one worker",
+    "custom, 10000 keys: 1 x 32 writers": "A custom state machine on one host, with 32 threads",
+    "custom, 10000 keys: 3 x 10 writers, etcd": "Three hosts on etcd, with 10 threads each",
+    "bookings, --workers 1": "A `Machine` in one FastAPI worker",
 }
-"""The README's table: the title of each row, and its name there."""
+"""The README's list: the title of each row, and its name there."""
 _HEADINGS = {
     "custom": "A custom state machine",
     "three": "A custom state machine on three hosts",
@@ -39,7 +37,7 @@ _HEADINGS = {
     "services": "A web service",
 }
 _PRINTED = re.compile(
-    r"^(?P<title>.+?) +(?P<rate>[\d,]+)/s +(?P<peer>.+?) +[\d,]+/s +"
+    r"^(?P<title>.+?) +(?P<rate>[\d,.]+)/s +(?P<peer>.+?) +[\d,.]+/s +"
     r"ratio (?P<ratio>[\d.]+) +\((?P<low>[\d.]+) to (?P<high>[\d.]+)\)$",
     re.M,
 )
@@ -169,52 +167,71 @@ def _svg(rows: list[Row]) -> str:
     return "\n".join([*head, *shapes, "</svg>\n"])
 
 
-def _table(rows: list[Row]) -> str:
-    if not rows:
-        return _UNMEASURED
-    if not rows[0]["peer"]:
-        counts = (f"| {row['name']} | {row['rate']} | {row['release']} |\n" for row in rows)
-        return "| Figure | Ours | Release |\n|---|---:|---|\n" + "".join(counts)
-    lines = ["| Workload | Ours | Compared with | Ratio | Release |", "|---|---:|---|---:|---|"]
-    for row in rows:
-        rate = f"{int(row['rate']):,}/s" if row["rate"] else ""
-        rate = "below 1/s" if rate == "0/s" else rate
-        ratio = row["ratio"] + (f" ({row['low']} to {row['high']})" if row["low"] else "")
-        lines.append(f"| {row['name']} | {rate} | {row['peer']} | {ratio} | {row['release']} |")
-    return "\n".join(lines) + "\n"
+def _headline(rows: list[Row]) -> str:
+    return "".join(
+        f"- {_HEADLINE[row['title']]}: {int(row['rate']):,} writes/s, "
+        f"{row['ratio']} times the rate of {row['peer']}.\n"
+        for row in rows
+        if row["title"] in _HEADLINE
+    )
 
 
-def _grid(heading: str, rows: dict[str, Row]) -> str:
+def _rate(text: str) -> str:
+    """Show a small rate that was recorded without decimals as the range that it stands for."""
+    if not text:
+        return ""
+    if "." in text:
+        return f"{text}/s"
+    rate = int(text)
+    return f"{rate:,}/s" if rate >= 10 else f"{max(0, rate - 0.5):g} to {rate + 0.5:g}/s"
+
+
+def _cells(row: Row) -> Row:
+    if not row["peer"]:
+        return {"Ours": row["rate"], "Release": row["release"]}
+    ratio = row["ratio"] + (f" ({row['low']} to {row['high']})" if row["low"] else "")
+    cells = {"Ours": _rate(row["rate"]), "Compared with": row["peer"], "Ratio": ratio}
+    return cells | {"Release": row["release"]}
+
+
+def _grid(heading: str, rows: list[tuple[str, Row]], newest: str) -> str:
+    """Return a table, which names the releases only if a row is older than the `newest` one."""
     if not rows:
         return _UNMEASURED
-    columns = [*dict.fromkeys(column for row in rows.values() for column in row)]
-    columns.sort(key="Release".__eq__)
+    columns = [*dict.fromkeys(key for _, row in rows for key in row if key != "Release")]
+    if any(row["Release"] != newest for _, row in rows):
+        columns.append("Release")
     lines = [[heading, *columns]]
-    lines += [[name, *(row.get(column, "") for column in columns)] for name, row in rows.items()]
+    lines += [[name, *(row.get(column, "") for column in columns)] for name, row in rows]
     head, *body = (f"| {' | '.join(line)} |\n" for line in lines)
-    return "".join([head, f"|---|{'---:|' * len(columns)}\n", *body])
+    alignments = "".join("---|" if one == "Compared with" else "---:|" for one in columns)
+    return "".join([head, f"|---|{alignments}\n", *body])
 
 
 def generated(rows: list[Row], figures: Figures) -> dict[Path, str]:
     """Return the text that the chart and each page should have."""
     measured = [row for row in rows if row["ratio"] or row["rate"]]
     charted = [row for row in measured if row["charted"]]
-    measured += [
-        row | {"table": "headline", "name": _HEADLINE[row["title"]]}
-        for row in measured
-        if row["title"] in _HEADLINE
-    ]
+    releases = {row["release"] for row in measured}
+    releases |= {row["Release"] for table in figures.values() for row in table.values()}
+    newest = max(releases, key=lambda release: [*map(int, re.findall(r"\d+", release))])
 
     def fill(marked: re.Match[str]) -> str:
-        table = _table([row for row in measured if row["table"] == marked[1]])
+        own = [row for row in measured if row["table"] == marked[1]]
+        heading = "Workload" if any(row["peer"] for row in own) else "Figure"
+        table = _grid(heading, [(row["name"], _cells(row)) for row in own], newest)
         return f"<!-- ratios: {marked[1]} -->\n\n{table}\n<!-- end -->"
 
     def fill_grid(marked: re.Match[str]) -> str:
-        return f"{marked[1]}\n\n{_grid(marked[3], figures.get(marked[2], {}))}\n<!-- end -->"
+        table = _grid(marked[3], [*figures.get(marked[2], {}).items()], newest)
+        return f"{marked[1]}\n\n{table}\n<!-- end -->"
 
+    headline = f"\n\n{_headline(measured)}\n"
     texts = {ROOT / "docs/ratios.svg": _svg(charted)}
     for page in (ROOT / name for name in _PAGES):
         text = re.sub(r"(?s)<!-- ratios: (\w+) -->.*?<!-- end -->", fill, page.read_text("utf-8"))
+        text = re.sub(r"(?s)(?<=<!-- headline -->).*?(?=<!-- end -->)", headline, text)
+        text = re.sub(r"(?<=<!-- release -->).*?(?=<!-- end -->)", newest, text)
         texts[page] = re.sub(
             r"(?s)(<!-- figures: (\w+), by (\w+) -->).*?<!-- end -->", fill_grid, text
         )

@@ -40,8 +40,9 @@ def print_ratio(title: str, rates: Sequence[tuple[float, float]], other_is: str)
     """Print the medians, given our rate and the other's in each round."""
     ratios = sorted(one / two for one, two in rates)
     our_rate, other_rate = (statistics.median(column) for column in zip(*rates, strict=True))
+    digits = 2 if our_rate < 10 else 0
     print(
-        f"{title:44} {our_rate:12,.0f}/s   {other_is:34} {other_rate:12,.0f}/s   "
+        f"{title:44} {our_rate:12,.{digits}f}/s   {other_is:34} {other_rate:12,.{digits}f}/s   "
         f"ratio {statistics.median(ratios):.2f}  ({ratios[0]:.2f} to {ratios[-1]:.2f})"
     )
     sys.stdout.flush()

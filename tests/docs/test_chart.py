@@ -36,9 +36,20 @@ def test_the_output_of_a_benchmark_is_entered(capsys):
     assert unknown == ["no such row"]
     texts = {path.name: text for path, text in chart["generated"](rows, {}).items()}
     assert "| 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["benchmarks.md"]
-    assert "one worker | 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["README.md"]
+    assert "worker: 1,234 writes/s, 0.25 times the rate of peer 1.0.\n" in texts["README.md"]
     assert "bookings, 1 worker: 0.25" in texts["ratios.svg"]
     assert ">0.25</text>" in texts["ratios.svg"]
+
+
+def test_a_small_rate_keeps_its_digits(capsys):
+    print_ratio = runpy.run_path(str(BENCHMARKS / "measure.py"))["print_ratio"]
+    print_ratio("file, 50000 rows: total, hosting", [(1.25, 0.5)], "peer")
+    rows = chart["read_rows"]()
+
+    chart["enter"](rows, {}, capsys.readouterr().out, "9.9")
+
+    page = chart["generated"](rows, {})[BENCHMARKS.parent / "docs/benchmarks.md"]
+    assert "| sum over all rows | 1.25/s | peer |" in page
 
 
 def test_a_count_is_entered():
@@ -73,4 +84,5 @@ def test_the_figures_of_other_releases_are_dropped():
 
     page = chart["generated"](rows, figures)[BENCHMARKS.parent / "docs/benchmarks.md"]
     shown = re.findall(r"(?m)^\|.*\d.*", page)
-    assert shown == ["| 1 MB | 2 | 9.9 |", "| connections | 7 | 9.9 |"]
+    assert shown == ["| 1 MB | 2 |", "| connections | 7 |"]
+    assert "release <!-- release -->9.9<" in page
