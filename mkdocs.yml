@@ -77,9 +77,11 @@ nav:
       - applications/tasks.md
       - applications/connect.md
       - applications/deploy.md
+  - recipes.md
   - Server:
       - server/key-value.md
       - server/http-and-tls.md
+      - server/node-and-client.md
   - Operate:
       - operate/operate.md
       - operate/back-up.md

@@ -5,6 +5,7 @@ Each environment gets links to the declared dependencies only, so an undeclared 
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -169,9 +170,12 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
 
 
 @pytest.mark.slow
-def test_the_readme_leads_to_a_node_on_rocksdb(user, tmp_path):
-    block = re.search(r"```sh\n(pip install .*?)```", (ROOT / "README.md").read_text(), re.S)
-    install, configure, kit, run, put = block[1].splitlines()
+def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
+    blocks = re.findall(r"```\w+\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
+    commands, seats, wallet, console = blocks
+    install, configure, kit, run, put = commands.splitlines()
+    (tmp_path / "seats.py").write_text(seats)
+    (tmp_path / "wallet.py").write_text(wallet)
     [plugin] = (one for one in PLUGINS if one["name"] == "dengine-sm-rocksdb")
     bindings = [one for one in plugin["dependencies"] if not one.startswith("dengine-sm")]
     user.link(EXTRAS["conformance"] + bindings)
@@ -182,8 +186,27 @@ def test_the_readme_leads_to_a_node_on_rocksdb(user, tmp_path):
     assert "1 passed" in user.run(f"{SHORT_KIT} {kit}")
     with user.node(run.removeprefix("dengine-sm run")):
         user.run(put)
+        # A task that has not begun when the program ends waits for the next start.
+        assert user.run("python -W error seats.py") in ("holding seat 7", "")
+        check_the_finding(user, console)
         assert user.run("dengine-sm get greeting") == "hello"
     assert list(tmp_path.glob("dengine-data/*/MANIFEST-*"))
+
+
+def check_the_finding(user, console):
+    """The kit prints the lines that the README shows, and blames one clause for one cause."""
+    command, *shown = console.removeprefix("$ ").splitlines()
+
+    output = user.run(f"{command} --json result.json", code=1)
+
+    assert [line for line in shown if line.removesuffix(" ...") not in output] == []
+    assert output.count("\n") < 45
+    result = json.loads((user.directory / "result.json").read_text())
+    clauses = {one["clause"]: one for one in result["clauses"]}
+    assert [name for name, one in clauses.items() for _ in one["findings"]] == ["APPLY-5"]
+    assert "test_start" not in clauses["APPLY-5"]["reproduce"]
+    assert clauses["SNAP-2"]["not_tested"][0]["what"] == "APPLY-5 is broken"
+    assert "--command=5 --query=total" in clauses["APPLY-5"]["reproduce"]
 
 
 @pytest.mark.slow

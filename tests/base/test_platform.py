@@ -47,8 +47,8 @@ def test_only_one_module_makes_platform_calls():
 
 @pytest.mark.slow
 def test_macos_falls_back_to_fsync_only_where_a_full_sync_is_unsupported(mac):
-    assert mac.run("python readme.py") == "10"
-    assert mac.run("FULLFSYNC_ERROR=ENOTSUP python readme.py") == "20"
+    mac.run("FULLFSYNC_ERROR=ENOTSUP python readme.py")
+    assert "Rejected: taken" in mac.run("python readme.py", code=1)
     assert "EIO" in mac.run("FULLFSYNC_ERROR=EIO python readme.py", code=1)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from conformance import ordinary
-from conformance.test_doors import ROOT, run, run_here
+from conformance.test_doors import run, run_here
 from support.effort import EFFORT
 from support.variants import with_repeats
 
@@ -161,23 +161,6 @@ def test_a_correct_machine_passes_and_its_rejected_example_is_named(name, first_
         assert min(counts[key] for key in ("accepted", "rejected", "states", "snapshots")) > 20
         assert counts["never_accepted"][-1]["example"] == repr(getattr(ordinary, name).commands[-1])
         assert first.warnings == {}
-
-
-@pytest.mark.slow
-def test_the_readme_shows_the_one_finding_of_its_class(tmp_path):
-    code, console = re.findall(r"```\w+\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[:2]
-    (tmp_path / "wallet.py").write_text(re.sub(r" +if .*\n.*\n", "", code))
-    command, *shown = console.splitlines()
-
-    finished, result = kit(command.removeprefix("$ dengine-sm conformance"), tmp_path)
-
-    assert [line for line in shown if line.removesuffix(" ...") not in finished.stdout] == []
-    assert (finished.returncode, finished.stdout.count("\n") < 45) == (1, True)
-    clauses = {one["clause"]: one for one in result["clauses"]}
-    assert [name for name, one in clauses.items() for _ in one["findings"]] == ["APPLY-5"]
-    assert "test_start" not in clauses["APPLY-5"]["reproduce"]
-    assert clauses["SNAP-2"]["not_tested"][0]["what"] == "APPLY-5 is broken"
-    assert "--command=5 --command=x --query=total" in clauses["APPLY-5"]["reproduce"]
 
 
 @pytest.mark.slow

@@ -22,11 +22,8 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += sorted(ROOT.glob("plugins/*/README.md"))
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
-KEEPS_DATA = {
-    ROOT / "README.md": {"data"},
-    ROOT / "docs/operate/history.md": {"data"},
-}
-"""The README shows that data outlasts a run, and the guide's shell commands read its data."""
+KEEPS_DATA = {ROOT / "docs/operate/history.md": {"data"}}
+"""The guide's shell commands read that data."""
 TOOL_CACHES = {"__pycache__", ".hypothesis", ".pytest_cache"}
 BANNED_WORDS = {
     r"behind|go(es)? on from": "before or after; in a log, this reads in either direction",
@@ -45,7 +42,9 @@ BANNED_WORDS = {
     r"hosting process(es)?": "primary worker",
     r"shipments?": "upload",
     r"twins?": "reference replica",
-    r"d706cf8|6286cdb|1602308|601bf51|117e0d6|f783c63|637d940": "its name in docs/compatibility.md",
+    r"d706cf8|6286cdb|1602308|601bf51|117e0d6|f783c63|637d940|5b34d7f": (
+        "its name in docs/compatibility.md"
+    ),
 }
 PUBLIC_MODULES = [
     "dengine_sm.plugin_support",
@@ -69,8 +68,9 @@ def code_of(page: Path) -> str:
 
 
 def pages_with(pattern: str) -> list[Path]:
-    """The tutorial has several files, and `test_tutorial.py` follows it."""
-    others = [page for page in PAGES if page != ROOT / "docs/applications/tutorial.md"]
+    """`test_tutorial.py` follows the tutorial, and `tests/test_install.py` the README."""
+    followed = ROOT / "docs/applications/tutorial.md", ROOT / "README.md"
+    others = [page for page in PAGES if page not in followed]
     return [page for page in others if re.search(pattern, code_of(page), re.M)]
 
 
