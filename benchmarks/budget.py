@@ -5,6 +5,18 @@
 
 Calls are counted in all threads, and each resumption of a generator or coroutine is one. They
 depend on the versions that `environment` names, but not on the speed or the load of the host.
+With other versions, the test checks only the bytes and reports a skip. Work inside C functions and
+system calls is not counted.
+
+    get, page    a query through `connect` for one order, and for the newest 20 by index
+    write        a command that adds one order to an indexed table of 2,500
+    loaded row   one order of a command that adds 500
+    booking      a command with an idempotency key and two indexes, its task, and the commit of
+                 the task's outcome
+    put          `Node.propose` of a key with a value of 256 bytes, with the sync on the event loop
+
+The test fails when a count is a tenth above its budget in `budget.json`. It also fails at a tenth
+below, so that a gain lowers the budget and cannot be lost again unnoticed.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
 """Runs the whole `quick` kit over broken plugins; each command takes some minutes.
 
 `python tests/conformance/matrix.py` draws which checks fail for each broken machine, in
-`docs/conformance-matrix.svg`.
+`docs/conformance-matrix.svg`. Some mistakes violate several clauses. The broken machines are in
+`broken.py`, the engines in `broken_engines.py`, and the log stores in `stores.py`. In CI, a check
+may end at the expected finding, and a few broken machines are left to a longer run.
 
 `python tests/conformance/matrix.py --alone [PLUGIN ...]` tests that each plugin of `ALONE` fails
-exactly one check, and that this check passes without the part that is listed.
+exactly one check, and that this check passes without the part that is listed. DET-1 and NODES may
+fail too. Those plugins cover hostile commands, traces, size, time, neighbours and optional methods.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 Each mutant changes one place in a copy of a plugin, and must fail the plugin's tests or be
 explained in `survivors.toml`. The copy is first on `sys.path`, also in the kit's subprocesses.
+
+A mutant has another operator, condition or boolean argument, or one call less. It runs the plugin's
+tests and eight checks of the kit, up to the first failure. The run also fails if a listed survivor
+is killed. `make mutants ENGINES=lmdb` selects one of LMDB, SQLite and RocksDB. The `rocksdict`
+binding, which Python 3.13 and newer use, is not mutated.
 """
 
 from __future__ import annotations
