@@ -1,4 +1,17 @@
-"""Runs a temporary node, for an operator whose computer runs none on the data."""
+"""Runs a temporary node, for an operator whose computer runs none on the data.
+
+The node needs the class, from `--machine` or a configuration file that names the backend, here:
+
+- `call` and `query` run the code that they are given. A strict machine refuses commands from edited
+  code. While a timer is due and no service runs, `call` refuses a command, because the timer has to
+  run first.
+- `tasks list`, `timers list` and `dashboard` need the class to show arguments, and `dashboard` to
+  show fields. `purge` needs it while values wait for a conversion.
+- A custom state machine needs its class to load its state, which `status`, `history` and `restore`
+  do not. To read a directory, its installed backend is enough.
+- A log does not name its state machine if it has no snapshot and none of its nodes was configured
+  with a URL.
+"""
 
 from __future__ import annotations
 

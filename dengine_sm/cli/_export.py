@@ -46,6 +46,13 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     `_export` has the machine, its version, the position and the time. The table `keys` has `key`,
     `value` and `ttl_ms`; bytes are TEXT if they are UTF-8, and otherwise BLOB.
 
+    An int or a bool is INTEGER, or its digits as text beyond 64 bits. A float is REAL, and NaN the
+    text `NaN`. A timedelta is REAL in seconds, and from 100 years on, text such as `40000d`. Bytes
+    are BLOB, and None is NULL. A str, UUID, URL, the name of an enum's member, and a Decimal with
+    all its digits are TEXT. So are dates and times, in ISO 8601 with the offset and without the
+    zone's name; SQLite's `datetime()` converts them to UTC. A nested record or collection, a JSON
+    value, and a union with one of these are TEXT with the JSON that `dump` prints.
+
     Tables and columns have the stored names, not aliases. If two names differ only in case, or a
     field is named `key`, the second gets a number, as in `key_2`. A table whose name begins with
     `sqlite_` gets a leading underscore. The command reports each such change.

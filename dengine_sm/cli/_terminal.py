@@ -1,4 +1,9 @@
-"""Escapes what a command prints to a terminal: any value, error or warning may be a machine's."""
+"""Escapes what a command prints to a terminal: any value, error or warning may be a machine's.
+
+That includes what a machine prints itself, but not line breaks and tabs. Tables, error messages and
+the log of `run` are escaped in a pipe too. A log record takes one line. Its traceback is indented,
+and so are the later lines of an error message.
+"""
 
 from __future__ import annotations
 

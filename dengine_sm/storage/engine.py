@@ -30,6 +30,18 @@ class View(Reader, Protocol):
     """One state, pinned: later writes do not show. Used by one thread at a time.
 
     It stays valid until it is closed: a snapshot may hold it for minutes, over many writes.
+
+    On a database without read snapshots, let each view keep the old values of the rows that change
+    while it is open. Its memory grows with those rows:
+
+    1. Guard the database and a set of open views with one `threading.Lock`, also in `Engine.get`.
+       `Engine.view` adds a view with an empty dict, `old`, and `View.close` removes it.
+    2. `Engine.write` holds the lock throughout. Before it changes a key, it calls
+       `old.setdefault(key, value)` for each open view, with the stored value or `None`.
+    3. `View.get` looks in `old` first, and then in the database.
+    4. `View.scan` reads one page under the lock, and overlays the keys of `old` in that page's
+       range; the last page reaches to `stop`. It releases the lock, and yields the rows in order,
+       except those with `None`.
     """
 
     @abstractmethod

@@ -24,7 +24,8 @@ def test_the_engine_is_selected_by_name_and_takes_its_options(tmp_path: Path) ->
     options = '[state_machine.options]\nfile_name = "other.fs"\n'
     (tmp_path / "node.toml").write_text(blocks("toml")[0] + options)
     shell.run("dengine-sm new zodb --engine")
-    (tmp_path / "dengine-sm-zodb/dengine_sm_zodb.py").write_text("\n".join(blocks("python")))
+    code = re.sub(r"return \[key_value_backend.*", "return [backend]", "\n".join(blocks("python")))
+    (tmp_path / "dengine-sm-zodb/dengine_sm_zodb.py").write_text(code)
     offline = "--no-deps --no-index --no-build-isolation --disable-pip-version-check"
     shell.run(f"python -m pip install {offline} --target site ./dengine-sm-zodb")
 

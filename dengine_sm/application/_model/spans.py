@@ -17,6 +17,10 @@ a server span for each run. Watches have no spans.
 
 The trace context affects neither a result nor an idempotency key. It is stored only with a task
 whose command was sampled, until the task succeeds or is cancelled.
+
+A rejection is an answer, so its span is not an error, and has the class in
+`db.response.status_code`. Any other exception marks the span as an error, with its class in
+`error.type`.
 """
 
 from __future__ import annotations
