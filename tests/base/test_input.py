@@ -241,7 +241,7 @@ def test_a_machine_may_be_named_by_its_file(tmp_path: Path) -> None:
         (
             "--listen-client-urls https://127.0.0.1:0 --advertise-client-urls https://a:1,https://b:1"
             " --cert-file c --key-file k --trusted-ca-file ~/a --client-cert-auth=true",
-            "tls_cert 'c', tls_key 'k', tls_client_ca '/home/ann/a'",
+            "--cert-file 'c', --key-file 'k', --trusted-ca-file '/home/ann/a'",
         ),
     ],
 )
