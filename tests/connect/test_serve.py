@@ -579,6 +579,6 @@ async def test_a_cancelled_serve_leaves_a_client(opened, tmp_path, monkeypatch, 
 
 async def test_a_failed_async_serve_leaves_a_client(opened, tmp_path):
     empty = opened(Shop, tmp_path / "empty", connect_async, create=False)
-    with pytest.raises(DEngineError, match="require_data"):
+    with pytest.raises(DEngineError, match="create=False"):
         await empty.serve()
     assert empty._opener.awaits_serve
