@@ -305,6 +305,7 @@ class StateMachine(Protocol):
 
         The state is pinned before the first suspension; entries are applied meanwhile (SNAP-1).
         A cancelled call ends its work before it raises `CancelledError`.
+        The files may have any names in UTF-8, except `SNAPSHOT` and `SNAPSHOT.tmp`.
 
         Args:
             new_snapshot_dir: exists and is empty; the node publishes or removes it.

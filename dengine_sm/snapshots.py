@@ -12,6 +12,9 @@ Version 2 is written only if the node has a session table. The machine's files a
 are the same with and without it.
 
 `send_files` and `receive_files` carry one to another node, or into a backup, as a tar archive.
+
+A machine may write any number of regular files, under any names in UTF-8 except SNAPSHOT and
+SNAPSHOT.tmp. `_is_file_name` is the one rule, both for writing a snapshot and for reading it.
 """
 
 from __future__ import annotations
@@ -23,9 +26,10 @@ import os
 import re
 import tarfile
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from itertools import chain, combinations
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import chain, combinations, islice
 from pathlib import Path
 from typing import IO, Protocol, cast
 
@@ -56,8 +60,9 @@ from dengine_sm.files import (
 
 _METADATA = "SNAPSHOT"
 _CHUNK_BYTES = 1 << 20
-_MAX_FILES = 1 << 16
 _MAX_SEARCHED_FILES = 12
+_LEAST_OPEN_FILES = 16
+"""For a system that tells no limit."""
 _FINISHED = re.compile(r"[0-9]{20}-[0-9]{20}")
 _UNFINISHED = re.compile(
     rf"({_FINISHED.pattern}|taken|fetched|restored|recovered|old|converted|state|trial)\.new"
@@ -70,11 +75,17 @@ def checksum_of(directory: Path) -> bytes:
     """Return the checksum of a snapshot: 32 bytes over names, sizes and content of its files.
 
     Raises:
-        SnapshotError: the directory holds something else than regular files.
+        SnapshotError: the directory holds something else than regular files with names in UTF-8.
         StorageError: the disk refused.
     """
     with storage_errors(directory, "read the snapshot"):
         return combined_checksum(map(digest_of, _written_files(directory)))
+
+
+def _is_file_name(name: str) -> bool:
+    """Tell whether a name stays in its directory, and is text that the checksum can encode."""
+    is_inside = name not in ("", "..") and name == Path(name).name
+    return is_inside and not re.search(r"[\0\ud800-\udfff]", name)
 
 
 def _written_files(directory: Path) -> list[Path]:
@@ -82,7 +93,24 @@ def _written_files(directory: Path) -> list[Path]:
     for path in paths:
         if path.is_symlink() or not path.is_file():
             raise SnapshotError(f"{path}: expected a regular file", path=path)
+        if not _is_file_name(path.name):
+            text = f"{directory}: has a file named {os.fsencode(path.name)!r}"
+            raise SnapshotError(f"{text}, expected a name in UTF-8", path=directory)
     return paths
+
+
+def refuse_reserved_names(directory: Path) -> None:
+    """Raise `SnapshotError` if the metadata would overwrite a file that the machine has written."""
+    name = f"{_METADATA}.tmp"  # `write_file` uses it
+    if not os.path.lexists(directory / name):
+        try:
+            sessions_in(directory)  # a machine may have copied the metadata of an earlier snapshot
+            return
+        except SnapshotError:
+            name = _METADATA
+    text = f"the state machine has written a file named {name!r} into its snapshot"
+    advice = "the node needs that name for the metadata, so give the file another one"
+    raise SnapshotError(f"{text}; {advice}", path=directory / name)
 
 
 def digest_of(path: Path, copy: IO[bytes] | None = None) -> tuple[str, int, bytes]:
@@ -105,19 +133,28 @@ def _covered_names(directory: Path, checksum: bytes) -> set[str] | None:
     files = []
     for path in paths:
         with suppress(PermissionError):  # another user's; if it is ours, nothing matches
-            files.append(digest_of(path))
+            if _is_file_name(path.name):
+                files.append(digest_of(path))
+    # Names such as `.DS_Store` are the likeliest to be added, but a machine may use them too.
+    hidden = [file for file in files if is_clutter(file[0])]
     visible = [file for file in files if not is_clutter(file[0])]
-    sizes = range(len(visible) if len(visible) <= _MAX_SEARCHED_FILES else 0)
-    for some in chain([files, visible], *(combinations(visible, size) for size in sizes)):
+    with_hidden = ([*visible, *some] for some in _subsets(hidden))
+    for some in chain([files, visible], with_hidden, _subsets(visible), _subsets(files)):
         if combined_checksum(some) == checksum:
             return {name for name, _, _ in some}
     return None
 
 
+def _subsets(files: list[tuple[str, int, bytes]]) -> Iterator[Iterable[tuple[str, int, bytes]]]:
+    """Yield the proper subsets of some files, unless there are too many to try."""
+    for size in range(len(files) if len(files) <= _MAX_SEARCHED_FILES else 0):
+        yield from combinations(files, size)
+
+
 def _own_files(directory: Path) -> list[Path]:
     """Return the files of a snapshot, without those that others may have added."""
     paths = sorted(directory.iterdir())
-    if len(paths) > 2:
+    if len(paths) > 2 or any(is_clutter(path.name) for path in paths):
         with suppress(SnapshotError, StorageError):
             names = _covered_names(directory, describe(directory).metadata.checksum) or ()
             return [path for path in paths if path.name in (_METADATA, *names)]
@@ -251,6 +288,7 @@ class _Staged(PublishedSnapshot):
 
 def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> str:
     """Sync a written snapshot and add its metadata; return its name in a store."""
+    refuse_reserved_names(directory)
     for path in directory.iterdir():
         sync_path(path)
     last = metadata.last_included
@@ -476,12 +514,13 @@ def read_exactly(stream: ByteStream, size: int) -> bytes:
 def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[bytes]:
     """Yield a snapshot as a tar archive, also if it is deleted meanwhile.
 
+    Only a snapshot with more files than half of the process's limit of open files has to stay.
+
     Raises:
         SnapshotError: a `checksum` is given, and the files that were sent do not have it.
     """
     sent = []
-    with ExitStack() as stack:
-        files = [stack.enter_context(open(path, "rb")) for path in _own_files(directory)]
+    with closing(_opened_ahead(_own_files(directory))) as files:
         for file in files:
             status = os.fstat(file.fileno())
             member = tarfile.TarInfo(Path(file.name).name)
@@ -499,6 +538,21 @@ def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[by
         if checksum is not None and combined_checksum(sent) != checksum:
             raise _mismatch(directory)
         yield bytes(2 * tarfile.BLOCKSIZE)
+
+
+def _opened_ahead(paths: list[Path]) -> Generator[IO[bytes]]:
+    """Yield open files, each until the next is asked for; open the later ones in advance."""
+    unopened, most = iter(paths), max(os.sysconf("SC_OPEN_MAX") // 2, _LEAST_OPEN_FILES)
+    files: deque[IO[bytes]] = deque()
+    try:
+        for _ in paths:
+            for path in islice(unopened, most - len(files)):
+                files.append(open(path, "rb"))  # noqa: SIM115 - it is closed below
+            with files.popleft() as file:
+                yield file
+    finally:
+        for file in files:
+            file.close()
 
 
 def receive_files(stream: ByteStream, directory: Path) -> None:
@@ -541,13 +595,9 @@ def _read_archive(stream: ByteStream) -> Iterator[tuple[str, Iterator[bytes]]]:
         _archive_errors(),
         tarfile.open(fileobj=cast("IO[bytes]", stream), mode="r|", bufsize=_CHUNK_BYTES) as tar,
     ):
-        for count, member in enumerate(tar):
-            name = member.name
-            is_plain = name == Path(name).name and name.isprintable() and name[:1] != "."
-            if not name or not is_plain or member.type != tarfile.REGTYPE:
+        for member in tar:
+            if not _is_file_name(name := member.name) or member.type != tarfile.REGTYPE:
                 raise SnapshotError(f"a received snapshot has a file named {name!r}: refused")
-            if count == _MAX_FILES:
-                raise SnapshotError(f"a received snapshot has more than {count} files: refused")
             yield name, _read_member(cast("IO[bytes]", tar.extractfile(member)))
 
 

@@ -67,7 +67,7 @@ def test_a_snapshot_arrives_as_it_was_sent(tmp_path: Path) -> None:
     assert checksum_of(tmp_path / "sent") == checksum_of(tmp_path / "received")
 
 
-@pytest.mark.parametrize("name", ["../a", "/a", ".", "..", ".a", "a/b", "a\nb"])
+@pytest.mark.parametrize("name", ["../a", "/a", "", ".", "..", "a/b", "a/", "./a", "é\0", "\udcff"])
 def test_a_received_name_stays_in_the_directory(tmp_path: Path, name: str) -> None:
     stream = io.BytesIO(tarfile.TarInfo(name).tobuf() + bytes(1024))
 

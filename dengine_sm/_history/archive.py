@@ -49,9 +49,10 @@ class _Backup:
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
-        self._head = read_exactly(stream, bolt.MAGIC_AT + len(bolt.MAGIC))
-        self.is_dsnap = self._head.startswith(b"DSNP\0")
-        self.is_etcd = self._head[bolt.MAGIC_AT :] == bolt.MAGIC
+        self._head = head = read_exactly(stream, bolt.MAGIC_AT + len(bolt.MAGIC))
+        # A tar archive begins with a file's name and zeros, and no `.dsnap` has the version 0.
+        self.is_dsnap = head.startswith(b"DSNP\0") and not head.startswith(b"DSNP\0\0")
+        self.is_etcd = head[bolt.MAGIC_AT :] == bolt.MAGIC
 
     def read(self, size: int) -> bytes:
         head, self._head = self._head[:size], self._head[size:]

@@ -633,6 +633,14 @@ class LinksItsFileIntoASnapshot(DurableBank):
         return checksum_of(new_snapshot_dir)
 
 
+class TakesTheNameOfTheMetadata(Bank):
+    clause, finding = "SNAP-2", "a file named 'SNAPSHOT'"
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        (new_snapshot_dir / "SNAPSHOT").write_text("layout 1")
+        return await super().generate_snapshot_data(new_snapshot_dir, last_included)
+
+
 class KeepsUsingTheSnapshot(Bank):
     clause, finding = "SNAP-2", "FileNotFoundError"
     installed = None

@@ -32,7 +32,7 @@ from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, m
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
-from dengine_sm.snapshots import checksum_of
+from dengine_sm.snapshots import checksum_of, refuse_reserved_names
 from dengine_sm.storage._model import brief
 
 _ITEM_BYTES = (64 << 10, 4 << 10, 400)
@@ -84,7 +84,8 @@ class SnapshotChecks:
         snapshot is deleted after the install. After `reset`, the state must be empty, also after a
         restart, and accept a snapshot or a replay. The comparison is repeated with a large state,
         and for up to 4 other commands that add items (`standard`: 8), with 1,100 items each
-        (`standard`: 2,600).
+        (`standard`: 2,600). The files may have any names in UTF-8, except the node's own:
+        `SNAPSHOT` and `SNAPSHOT.tmp`.
 
         **Reloads.** A custom machine is loaded into a second one in 120 states (`standard`: 960),
         and a machine on disk is restarted as often. The check compares the Python objects of both,
@@ -245,6 +246,7 @@ def _install_and_go_on(case: Case) -> None:
     source.apply_all(before)
     metadata, directory = case.snapshot(source)
     files = checksum_of(directory)  # SNAP-1 tests the checksum that the machine has returned
+    refuse_reserved_names(directory)
     first.install(metadata, directory)
     for driver in (first, source):
         driver.apply_all(after)
