@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterable
 
 _INTERVAL_S = 5.0
+_LONG_WAIT_S = 10.0
+_REMINDER_S = 60.0
 
 
 class ProgressLog:
@@ -19,3 +22,21 @@ class ProgressLog:
         if (now_s := time.monotonic()) - self._logged_s >= _INTERVAL_S:
             self._logged_s = now_s
             self._logger.info(message, *args)
+
+
+class WaitLog:
+    """Warns of a wait for other nodes after ten seconds, and then once a minute."""
+
+    def __init__(self, logger: logging.Logger, purpose: str) -> None:
+        self._logger, self._purpose = logger, purpose
+        self._began_s, self._due_s = time.monotonic(), _LONG_WAIT_S
+
+    def waits_for(self, nodes: Iterable[str]) -> None:
+        """Name the nodes if a warning is due."""
+        if (waited_s := time.monotonic() - self._began_s) >= self._due_s:
+            self._due_s = waited_s + _REMINDER_S
+            self._logger.warning(
+                "this node has waited %.0f s for %s to %s. A slow command, save or load delays a "
+                "node; if one hangs, stop it",
+                *(waited_s, ", ".join(map(repr, sorted(nodes))), self._purpose),
+            )

@@ -1,9 +1,11 @@
 """Keeps a node among the live members of a shared log: its heartbeat, and the roll call."""
 
 import asyncio
+import logging
 import time
 
 from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.progress import WaitLog
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.threads import in_thread
 from dengine_sm._base.ticks import until_tick
@@ -19,6 +21,8 @@ from dengine_sm.log.store import Member
 _BEAT_S = 1.0
 _ROLL_CALL_S = 4.0
 """Longer than a node that is gone still counts as a member."""
+
+logger = logging.getLogger("dengine_sm.log")
 
 
 class Membership:
@@ -115,18 +119,30 @@ class Membership:
         question = pack_roll_call(self._client.metadata.node, is_question=True)
         return await self._follower.tell(question, outlasts_apply=False)
 
+    async def _repeat_after_mark(self, asked_at: int) -> int:
+        """Ask again if a mark has followed the latest question; return where that is now.
+
+        A node that begins at the mark's snapshot reads no earlier record. It may have the name of
+        the node that was asked, if it has replaced that one in its directory.
+        """
+        is_hidden = asked_at <= self._follower.decoder.newest_mark_at
+        return await self._ask_all() if is_hidden else asked_at
+
     def _heard_since(self, asked_at: int) -> set[str]:
         """Return the nodes that have answered a question, or any later one of any node."""
         return {node for node, at in self._follower.decoder.heard_at.items() if at >= asked_at}
 
     async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
         """Tell whether one of some members answers in time; they may have been killed."""
-        asked_at = await self._ask_all()
+        latest_at = asked_at = await self._ask_all()
         deadline_s = time.monotonic() + limit_s
+        wait = WaitLog(logger, "answer through the log")
         while not names & self._heard_since(asked_at):
             members = {one.name for one in await self._client.members()}
             if not names & members or time.monotonic() > deadline_s:
                 return False
+            wait.waits_for(names & members)
+            latest_at = await self._repeat_after_mark(latest_at)
             await asyncio.sleep(PAUSE_S)
         return True
 
@@ -151,7 +167,7 @@ class Membership:
     async def _call_roll(self) -> None:
         if self._asked_at and not await self._silent():
             return
-        self._asked_at = await self._ask_all()
+        latest_at = self._asked_at = await self._ask_all()
         deadline_s = time.monotonic() + _ROLL_CALL_S
         while silent := await self._silent():
             if time.monotonic() > deadline_s:
@@ -159,4 +175,5 @@ class Membership:
                     f"no session was opened: the node {min(silent)!r} runs a release before 0.4.0, "
                     "which would stop at a session's entry, or does not respond; upgrade or stop it"
                 )
+            latest_at = await self._repeat_after_mark(latest_at)
             await asyncio.sleep(PAUSE_S)

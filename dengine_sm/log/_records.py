@@ -445,7 +445,7 @@ class RecordDecoder:
         if self.position.index >= self._first_index - 1:
             items.append(SnapshotMark(self.position.index))
         else:  # the node's state is already past it
-            mark.is_skipped = True
+            mark.is_skipped = mark.is_declined = True
         return mark
 
     def _read_state(self, record: Record) -> None:

@@ -1,12 +1,14 @@
 """Decides which node of a shared log publishes a snapshot, and fetches it for the others."""
 
 import asyncio
+import logging
 import math
 import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from dengine_sm._base.progress import WaitLog
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import DataLossError
 from dengine_sm.log._appender import Appender
@@ -30,6 +32,8 @@ _DUTIES_S = 3.0
 """By so long after a mark, each host has repeated its duty. One of 0.5.0 tells none."""
 _SILENCE_S = 10.0
 """A `save` that holds the GIL stops its host's heartbeat, so a silent host is still waited for."""
+
+logger = logging.getLogger("dengine_sm.log")
 
 
 class SnapshotExchange:
@@ -110,6 +114,7 @@ class SnapshotExchange:
         replayed old commands offers its state only when no live node has a better one.
         """
         client, own = self._client, self._client.metadata.node
+        wait = WaitLog(logger, "publish the last state of the previous version")
         while mark := self._follower.decoder.marks.get(index):
             # The members come first: an old node publishes before it leaves.
             others = {one.name for one in await client.members()} - {own}
@@ -120,6 +125,7 @@ class SnapshotExchange:
                 return
             is_offer = not has_replayed or others <= mark.awaited_by
             if own in (mark.offered_by if is_offer else mark.awaited_by):
+                wait.waits_for(others - mark.awaited_by or others & {*mark.offered_by} or others)
                 await asyncio.sleep(PAUSE_S)
             else:
                 await self._follower.tell(pack_handover(own, index, is_offer=is_offer))
@@ -151,6 +157,7 @@ class SnapshotExchange:
         # Otherwise the uploader would wait for this node's checksum.
         await self._follower.tell(pack_handover(own, mark.position.index, is_offer=False))
         seen_s: dict[str, float] = {}
+        wait = WaitLog(logger, "publish a snapshot, whose load it tries before the upgrade")
         while True:
             # The members come first: a host publishes before it leaves or declines.
             members, now_s = await client.members(), time.monotonic()
@@ -168,6 +175,7 @@ class SnapshotExchange:
                 return False
             if not hosts:
                 return bool(mark.skipped_by or mark.uploader)
+            wait.waits_for(hosts)
             await asyncio.sleep(PAUSE_S)
 
     def _awaiting_handover(self) -> set[str]:

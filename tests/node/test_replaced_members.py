@@ -1,0 +1,120 @@
+"""A question through the log is answered, or given up, when the host that was asked is replaced."""
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+
+import pytest
+from conformance.stores import Unsynced
+from node.test_snapshot_timing import _short_polls as _short_polls
+from support.polling import until_async
+from support.wallets import crash, node_of, total, wallet
+
+from dengine_sm import Survives, UpgradeRequiredError
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import Member
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._role import Role
+
+LIMIT_S = 50
+"""Below the limits of the waits, which a failing test would sit out."""
+
+
+machine = partial(wallet, has_reproducible_snapshots=False)
+"""Its uploader waits for no checksum, which a member that `Lasting` keeps would never tell."""
+
+
+class Lasting(Unsynced):
+    """Keeps a node among the members, as any store does if a successor starts within seconds."""
+
+    async def members(self):
+        return [Member(*row) for row in await self.sql("SELECT name, '', position, 0 FROM members")]
+
+
+@pytest.fixture
+async def host(tmp_path):
+    def host(name, code):
+        log = SharedLog(tmp_path / name / "log", Lasting(tmp_path / "log.db"))
+        node = node_of(code, tmp_path / name, log, Role(is_service=True))
+        stack.push_async_callback(crash, node)
+        return node
+
+    async with AsyncExitStack() as stack:
+        yield host
+
+
+async def silent(node):
+    """Start a node that never gets to its answer."""
+    core_of(node).log._membership._is_asked = lambda _: False
+    await node.start()
+    await node.propose(b"1")
+    return node
+
+
+async def asked(node):
+    await until_async(lambda: core_of(node).log._follower.decoder.roll_call)
+
+
+async def replace(old, is_killed):
+    """End a node after a snapshot, at which its successor begins."""
+    await asked(old)
+    if is_killed:
+        await old.take_snapshot()
+    await (crash(old) if is_killed else old.stop())
+
+
+@pytest.mark.parametrize(("version", "is_killed"), [(2, False), (2, True), (1, False)])
+async def test_an_upgrade_does_not_wait_for_a_replaced_host(host, version, is_killed):
+    old, new = await silent(host("b", machine(1))), host("a", machine(2))
+    starting = asyncio.create_task(new.start())
+    await replace(old, is_killed)
+
+    async with asyncio.timeout(LIMIT_S):
+        with suppress(UpgradeRequiredError):  # an old version, if the upgrade is faster
+            await host("b", machine(version)).start()
+        await starting
+
+    assert await total(new) == 1
+
+
+async def test_it_says_whom_it_waits_for_until_that_host_is_gone(host, monkeypatch, caplog):
+    monkeypatch.setattr("dengine_sm._base.progress._LONG_WAIT_S", 0)
+    old, new = await silent(host("b", machine(1))), host("a", machine(2))
+    name, starting = core_of(old).log.node_name, asyncio.create_task(new.start())
+    await until_async(lambda: f" s for {name!r} to answer through the log" in caplog.text)
+
+    await crash(old)
+    await core_of(new).log.store.sql("DELETE FROM members WHERE name = ?", name)
+    await asyncio.wait_for(starting, LIMIT_S)
+
+    assert (await total(new), caplog.text.count("to answer through the log")) == (1, 1)
+
+
+async def test_the_first_session_does_not_wait_for_a_replaced_host(host, monkeypatch):
+    monkeypatch.setattr("dengine_sm.log._membership._ROLL_CALL_S", LIMIT_S)
+    old = await silent(host("b", machine(1)))
+    await (asking := host("a", machine(1))).start()
+    calling = asyncio.create_task(core_of(asking).log.require_envelope_readers())
+    await replace(old, is_killed=False)
+
+    await host("b", machine(1)).start()
+
+    await calling
+
+
+async def test_a_successor_whose_state_is_past_the_mark_is_asked_again(host):
+    on_disk = machine(1, Survives.KILL)
+    await (old := host("b", on_disk)).start()
+    await old.propose(b"1")
+    core_of(old).applier.at_mark = lambda: asyncio.sleep(0)  # it is killed before its snapshot
+    starting = asyncio.create_task((new := host("a", machine(2))).start())
+    decoder = core_of(old).log._follower.decoder
+    await until_async(lambda: any(mark.awaited_by for mark in decoder.marks.values()))
+    await old.propose(b"1")
+    await crash(old)
+
+    async with asyncio.timeout(LIMIT_S):
+        await host("b", on_disk).start()
+        await starting
+
+    assert await total(new) == 2
