@@ -123,6 +123,11 @@ async def apply_timed(
     return results, max(0.0, time.perf_counter() - began_s - (runner.waited_s if runner else 0))
 
 
+def command_began_s(machine: StateMachine) -> float:
+    """Return `perf_counter` at the latest command's start; 0 if a machine takes whole chunks."""
+    return machine.runner.entry_began_s if isinstance(machine, Adapter) else 0.0
+
+
 def begin_query(
     handle_query: Any, query: bytes, reply: Reply, is_wanted: Callable[[], bool]
 ) -> None:

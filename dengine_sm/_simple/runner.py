@@ -72,6 +72,8 @@ class Runner(ABC):
         self.waited_s = 0.0
         """The adapter adds the rest of each chunk's time: behind other calls, and for the GIL."""
         self.entry: Entry | None = None
+        self.entry_began_s = 0.0
+        """When the thread has begun to apply its latest entry."""
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
         self.saved: tuple[LogId, dict[str, object]] = LogId.ZERO, {}
@@ -141,7 +143,7 @@ class Runner(ABC):
         """Call `apply` for each entry that has a command."""
         results, machine, began_s = [], self.machine(), self.clock()
         for entry in chunk:
-            self.entry = entry
+            self.entry, self.entry_began_s = entry, self.clock()
             try:
                 results.append(self._apply_one(machine, entry))
             except BaseException as exc:

@@ -52,6 +52,7 @@ class LogAbilities:
         self.snapshot_count = _find(log, _optional.SupportsSnapshotCount)
         self.snapshot_age = _find(shared, _optional.SupportsSnapshotAge)
         self.skipped_marks = _find(log, _optional.SupportsSkippedMarks)
+        self.ping = _find(shared, _optional.SupportsPing)
         self.recovery = _find(shared, _optional.SupportsRecovery)
         self.roll_call = _find(log, _optional.SupportsRollCall)
 

@@ -158,6 +158,13 @@ class SupportsDivergence(Protocol):
         """How they differed when they were last compared; else empty."""
 
 
+class SupportsPing(Protocol):
+    """A shared log that can ask its servers while its node is busy, and reads nothing."""
+
+    async def ping(self) -> None:
+        """Return when the servers have answered as they do for a read barrier."""
+
+
 class SupportsRecovery(Protocol):
     """A shared log that remembers its last outage."""
 

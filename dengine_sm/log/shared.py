@@ -328,6 +328,10 @@ class SharedLog:
         """Ask where the log ends, and return the index that is reached when that is read."""
         return await self._follower.read_barrier()
 
+    async def ping(self) -> None:
+        """Ask where the log ends, without waiting until that is read."""
+        await self._client.tail(self._metadata.place)
+
     async def check_state(self, last_applied: LogId) -> None:
         """Refuse a state of another log."""
         origins = [one.origin for one in self._follower.published]

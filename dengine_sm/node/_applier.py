@@ -6,12 +6,13 @@ import asyncio
 import heapq
 import logging
 import math
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._loader.capabilities import Renewals
@@ -36,6 +37,15 @@ logger = logging.getLogger("dengine_sm.node")
 
 class SupersededError(DEngineError):
     """A starting node has to continue from a published snapshot, in place of its own state."""
+
+
+class Chunk(NamedTuple):
+    """The entries of a shared log that are being applied."""
+
+    began_s: float
+    """By `perf_counter`."""
+    delay_s: float
+    """How long the first one had waited by then."""
 
 
 class _ReadAhead:
@@ -151,6 +161,9 @@ class Applier:
         """Runs before commands of another version in a shared log are applied."""
         self.on_applied: Callable[[EntryBlock], None] | None = None
         """Is called with the entries of each chunk, before their callers are answered."""
+        self.delay_of: Callable[[EntryBlock], float] | None = None
+        """Returns how long ago a shared log has committed the first of some entries."""
+        self.chunk: Chunk | None = None
         self.heartbeats = range(0)
         """The indexes of the latest consecutive entries that only note the time."""
         self.timer_ms = math.inf
@@ -166,7 +179,10 @@ class Applier:
         """Apply until the log is closed."""
         while True:
             try:
-                return await self._follow()
+                try:
+                    return await self._follow()
+                finally:
+                    self.chunk = None
             except SupersededError as exc:
                 self._proposer.pause("the state was replaced")
                 await self._manager.supersede(str(exc))
@@ -199,6 +215,8 @@ class Applier:
                     if self.at_mark is not None:
                         await self.at_mark()
                     continue
+                if self.delay_of is not None:
+                    self.chunk = Chunk(time.perf_counter(), self.delay_of(item.entries))
                 if manager.versions is not None:
                     results = await self._apply_by_version(item.entries, manager.versions, ahead)
                     if item.batch is None and any(item.entries.payloads):
@@ -208,7 +226,7 @@ class Applier:
                     results = await ahead.during(manager.apply(item.entries), item, renewals)
                 else:
                     results = await manager.apply(item.entries)
-                self.applied = item.entries.last_id
+                self.applied, self.chunk = item.entries.last_id, None
                 if self.on_applied is not None:
                     self.on_applied(item.entries)
                 if item.batch is not None:

@@ -40,6 +40,7 @@ from dengine_sm.contract import (
     SupportsTasks,
     TaskRunner,
 )
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     CommitLogError,
     DataLossError,
@@ -171,6 +172,7 @@ class NodeCore:
             self.manager, self.log, self.proposer, self.directory.path, self._spawn
         )
         self.applier.on_applied = self.role.on_applied and partial(self.role.on_applied, self.log)
+        self.applier.delay_of = None if self.shared is None else self._delay_of
         self.reads = Reads(self.manager, self.applier, self.log_abilities, self.running, self.clock)
         self.watched_queries = WatchedQueries(self.reads, self.applier, self.running)
         self._upgrade: Upgrade | None = None
@@ -498,6 +500,11 @@ class NodeCore:
     def _reached_for_s(self) -> float:
         recovery = self.log_abilities.recovery
         return math.inf if recovery is None else recovery.reached_for_s()
+
+    def _delay_of(self, entries: EntryBlock) -> float:
+        """Return how long entries have waited; infinity if this node was cut off meanwhile."""
+        delay_s = (self.clock.elapsed_ms() - entries.times[0][1]) / 1000
+        return delay_s if delay_s < self._reached_for_s() else math.inf
 
     async def _reaches_log(self) -> bool:
         """Tell whether the shared log answers at once; if so, apply what it has."""

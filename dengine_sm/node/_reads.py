@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
-from typing import NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loop_guard import require_loop, running_loop, settle
@@ -133,6 +133,8 @@ class Reads:
         self._readers: list[asyncio.Future[None]] = []
         """Wait for the next barrier: one that has begun may miss what was acknowledged since."""
         self._barriers: asyncio.Task[None] | None = None
+        self._abilities = abilities
+        self._pinging: asyncio.Future[Any] | None = None
         self._loop = running_loop()
         self._bound: set[str] = set()
         """The kinds of read that were seen to work only on the event loop."""
@@ -142,6 +144,22 @@ class Reads:
         """End the threads of queries; one that is still running is left to itself."""
         self._queries.close()
         self._gets.close()
+        if self._pinging is not None:
+            self._pinging.cancel()
+
+    async def ping(self) -> None:
+        """Return when the shared log has answered, whatever is applied; callers share a request."""
+        assert self._shared is not None
+        if (pinging := self._pinging) is None or pinging.done():
+            log = self._abilities.ping
+            request = self._shared.read_barrier() if log is None else log.ping()
+            self._pinging = pinging = asyncio.ensure_future(request)
+            # Otherwise asyncio logs an error that no caller has waited for.
+            pinging.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait([pinging])
+        if pinging.cancelled():
+            raise NotRunningError("the node was stopped")
+        pinging.result()
 
     async def barrier(self) -> None:
         """Return when everything that was acknowledged before is applied."""

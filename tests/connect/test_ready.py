@@ -78,10 +78,13 @@ async def test_an_old_worker_is_ready_while_its_commands_are_taken(newer, is_rea
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-async def test_the_log_is_not_blamed_for_a_slow_command(url):
+async def test_the_status_is_ready_during_a_slow_command_that_keeps_len_waiting(url):
     begun, may_end = threading.Event(), threading.Event()
 
     class Slow(Sum):
+        def len(self):
+            return self.total
+
         def apply(self, command):
             if command == b"wait":
                 begun.set()
@@ -94,7 +97,7 @@ async def test_the_log_is_not_blamed_for_a_slow_command(url):
         may_end.set()
         await call
 
-    assert "the state machine is busy" in status["problem"]
+    assert (status["ready"], status["problem"]) == (True, None)
 
 
 @pytest.mark.slow
