@@ -13,7 +13,7 @@ import attrs
 from dengine_sm._admin.recover import scratch_for
 from dengine_sm._backup.reader import DAMAGE, InContinuousBackup, despite_expiry, in_target
 from dengine_sm._base.deprecation import adapter
-from dengine_sm._base.format_names import check_known
+from dengine_sm._base.format_names import check_known, rename_advice
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._history.archive import check_archive, unpack_backup
 from dengine_sm._history.source import LogPosition
@@ -55,6 +55,7 @@ class Installer:
                 raise ConfigError(
                     f"the snapshot has the format {format!r}, but {self.source.name!r} writes "
                     f"{readable[0]!r}; expected the --machine or --backend that wrote it"
+                    + rename_advice(format, readable[0])
                 )
         with scratch_for(self.source) as scratch:
             try:

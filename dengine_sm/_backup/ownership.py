@@ -30,7 +30,7 @@ import attrs
 
 from dengine_sm._backup.layout import Branch
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.format_names import as_declared, without_version
+from dengine_sm._base.format_names import as_declared, is_built_in, without_version
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.files import read_file, storage_errors, write_file
 
@@ -233,7 +233,13 @@ def _for_takeover(note: Note, newest: Branch, end: tuple[int, ...], format: str 
     # 0.5.0 stored a custom machine without the prefix that `format` may have.
     own = () if format is None else (format, as_declared(format))
     if own and without_version(newest.format) not in map(without_version, own):
-        return _refuse(f"the backup has the format {newest.format!r}")
+        reason = f"the backup has the format {newest.format!r}"
+        if not (is_built_in(newest.format) or is_built_in(own[0])):
+            reason += (
+                "; if the class was renamed, restore again, and start it once with "
+                f"snapshot_format = {as_declared(newest.format)!r} before it uses readable_formats"
+            )
+        return _refuse(reason)
     return Decision(Verdict.BRANCH)
 
 

@@ -29,6 +29,7 @@ from dengine_sm._base.format_names import (
     as_custom,
     is_built_in,
     kind_of,
+    rename_advice,
     without_version,
 )
 from dengine_sm._base.password_masking import HIDDEN, masked
@@ -108,8 +109,8 @@ class Takeover:
     def check_format(self, formats: Sequence[str]) -> None:
         """Refuse another application's backup, given the formats that the state machine reads."""
         if without_version(stored := self._backup.format) not in map(without_version, formats):
-            name = self._target.name
-            raise ConfigError(f"{name}: has the format {stored!r}, expected {formats[0]!r}")
+            text = f"{self._target.name}: has the format {stored!r}, expected {formats[0]!r}"
+            raise ConfigError(text + rename_advice(stored, formats[0]))
 
     def settings(self) -> dict[str, Any]:
         """Return those of the last writer that has left a sound mark; none for 0.4.0."""

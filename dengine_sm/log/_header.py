@@ -127,7 +127,9 @@ def check_name(header: Header, applicant: Applicant, store: LogStore, format: st
             text += ". Only a snapshot_format tells a renamed class from another application"
             is_certain = False
         else:
-            text += ". A machine that was renamed lists its earlier format in readable_formats"
+            # Without a snapshot, the log has only the name, and not the version.
+            text += rename_advice(format or f"{name}/1", applicant.formats[0])
+            text += "" if format else ", with the version that it had"
     if is_certain:
         raise ConfigError(text)
     warn_once("dengine_sm.log", "%s", text)

@@ -1,10 +1,15 @@
 """The data of a custom state machine under another name is refused with the value to write."""
 
+import shutil
+
 import pytest
 from support.cli import cli
+from support.polling import until
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import DEngineError, SimpleStateMachine, connect
 from dengine_sm._base.format_names import rename_advice
+from dengine_sm.config import BackupSection
 
 REMEDIES = "snapshot_format = 'Purse/1'", "readable_formats = ('Purse/1',)"
 
@@ -70,7 +75,7 @@ def name_of(cls):
     return f"{__name__}:{cls.__name__}"
 
 
-@pytest.mark.parametrize("words", ["query total", "backup copy.tar"])
+@pytest.mark.parametrize("words", ["query total", "verify", "backup copy.tar"])
 def test_a_command(words, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write(tmp_path / "data")
@@ -78,6 +83,45 @@ def test_a_command(words, tmp_path, monkeypatch):
     done = cli(*words.split(), "--target", "./data", "--machine", name_of(Wallet), code=3)
 
     assert all(one in done.stderr for one in REMEDIES), done.stderr
+
+
+def test_a_continuous_backup(tmp_path):
+    (tmp_path / "copy").mkdir()
+    backup = BackupSection(tmp_path / "copy", auto_restore=True, interval_s=0.05)
+    write(tmp_path / "data", backup=backup)
+    shutil.rmtree(tmp_path / "data")
+
+    assert_refused_until_mended(tmp_path / "data", backup=backup)
+
+
+@pytest.mark.slow
+def test_a_takeover_of_a_backup_needs_one_start_under_the_stored_format(tmp_path):
+    def backup_error(cls, directory):
+        with connect(cls, directory, backup=copy).serve() as purse:
+            purse.execute(b"1")
+            index = purse.status()["last_applied"]["index"]
+            until(
+                lambda: (one := purse.status()["backup"])["error"] or one["shipped_index"] == index
+            )
+            return purse.status()["backup"]["error"]
+
+    (copy := tmp_path / "copy").mkdir()
+    write(tmp_path / "old", backup=copy)
+    cli("restore", copy, "--take-over", "--target", tmp_path / "first")
+    assert REMEDIES[0] in backup_error(Listing, tmp_path / "first")
+
+    cli("restore", copy, "--take-over", "--target", second := tmp_path / "second")
+
+    assert not backup_error(Kept, second)
+    assert not backup_error(Listing, second)
+
+
+@pytest.mark.slow
+def test_a_shared_log(postgres_dsn, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path))
+    write(url := f"{postgres_dsn}?schema=renamed")
+
+    assert_refused_until_mended(url)
 
 
 @pytest.mark.parametrize(
