@@ -15,7 +15,7 @@ from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.names import SubclassAdapter
 from dengine_sm._simple.plain import PlainAdapter, is_plain, plain_class_of, with_keywords
 from dengine_sm._simple.subclass import RUNNERS
-from dengine_sm.contract import StateMachine
+from dengine_sm.contract import Entry, StateMachine
 from dengine_sm.errors import ContractViolationError
 
 
@@ -61,6 +61,14 @@ def _create_adapted(factory: Any, directory: Path) -> Any:
 def authors_object(machine: Any) -> Any:
     """Return the object whose attributes hold the state of a running machine."""
     return machine.runner.machine() if isinstance(machine, Adapter) else machine
+
+
+def entry_that_raised(machine: Any, error: BaseException) -> Entry | None:
+    """Return the `self.entry` of an `apply` that has raised; None if its class has no such name."""
+    if not isinstance(machine, SubclassAdapter) or machine.runner.thread.failure is not error:
+        return None
+    has_entry = getattr(machine.runner.cls, "entry", None) is SimpleStateMachine.entry
+    return machine.runner.failed_entry if has_entry else None
 
 
 def read_as_author(read: Callable[[Any], Any], machine: Any) -> Any:

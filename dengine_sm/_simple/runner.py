@@ -74,6 +74,8 @@ class Runner(ABC):
         self.entry: Entry | None = None
         self.entry_began_s = 0.0
         """When the thread has begun to apply its latest entry."""
+        self.failed_entry: Entry | None = None
+        """The entry at which `apply` has raised the thread's `failure`."""
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
         self.saved: tuple[LogId, dict[str, object]] = LogId.ZERO, {}
@@ -148,7 +150,7 @@ class Runner(ABC):
                 results.append(self._apply_one(machine, entry))
             except BaseException as exc:
                 exc.add_note(f"while applying the entry {entry.log_id}")
-                self.thread.failure = exc
+                self.thread.failure, self.failed_entry = exc, entry
                 if isinstance(exc, StorageError):
                     self.thread.require_running()  # reports damage: the node must not reopen
                 raise

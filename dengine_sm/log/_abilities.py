@@ -48,6 +48,7 @@ class LogAbilities:
         self.retention = _find(log, _optional.SupportsRetention)
         self.stored_retention = _find(log, _optional.SupportsStoredRetention)
         self.space = _find(shared, _optional.SupportsStoreSpace)
+        self.answers = _find(shared, _optional.SupportsAnswerExchange)
         self._divergence = _find(log, _optional.SupportsDivergence)
         self.snapshot_count = _find(log, _optional.SupportsSnapshotCount)
         self.snapshot_age = _find(shared, _optional.SupportsSnapshotAge)

@@ -17,7 +17,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.log._records import pack_commands
 from dengine_sm.log._retry import InDoubtError
-from dengine_sm.log._store_client import StoreClient
+from dengine_sm.log._store_client import ANSWER_S, StoreClient
 from dengine_sm.log.contract import Batch
 from dengine_sm.log.store import Place
 
@@ -57,6 +57,16 @@ class Appender:
         """Append a record without commands, and return its position."""
         async with self._appending:
             return await self._store(next(self._keys), kind, data, read)
+
+    async def offer(self, state: bytes) -> None:
+        """Try once, and briefly, to append a `state` record; a full store deletes nothing for it.
+
+        Raises:
+            DEngineError, TimeoutError: it may not be stored.
+        """
+        client = self._client
+        async with self._appending, asyncio.timeout(ANSWER_S):
+            await client.store.append(next(self._keys), "state", state, client.metadata.place)
 
     async def _store(self, key: int, kind: str, data: bytes, read: Place | None = None) -> int:
         client = self._client

@@ -10,6 +10,7 @@ from functools import partial
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, NotRunningError
+from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._records import Position, RecordDecoder
 from dengine_sm.log._replica_comparison import checksum_to_tell
@@ -34,6 +35,8 @@ class Follower:
         self.fetched: SnapshotMetadata | None = None
         self.reproducible_format: str | None = None
         """The custom format in which this node's equal states give identical snapshots."""
+        self.on_answers: Callable[[Told], None] = lambda told: None
+        """Each decoder gets it; see `RecordDecoder.on_answers`."""
         self.has_caught_up = False
         """Whether it has reached the end of the log since that was opened."""
         self._is_applying = False
@@ -136,6 +139,7 @@ class Follower:
         self.decoder = decoder = RecordDecoder(
             start, first_index, term, node, client.clock, self._appender.sent
         )
+        decoder.on_answers = self.on_answers
         # A custom snapshot may be of a node that does not declare it reproducible.
         is_at_start = fetched and fetched.last_included.index == start.index == first_index - 1
         if fetched and is_at_start and fetched.format != self.reproducible_format:

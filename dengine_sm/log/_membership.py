@@ -3,6 +3,8 @@
 import asyncio
 import logging
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.progress import WaitLog
@@ -37,6 +39,7 @@ class Membership:
         self._duty: Duty | None = None
         self._duty_at = 0
         """The position of its latest record; 0 until that is stored."""
+        self._difference = ""
         self._calling: asyncio.Task[None] | None = None
         self._asked_at = 0
         """The position of the latest question of `call_roll`; 0 before the first."""
@@ -44,7 +47,7 @@ class Membership:
     async def join(self) -> asyncio.Task[None]:
         """Announce this node, and return the task that goes on doing so."""
         self._announce_now = asyncio.Event()  # the event loop may be a new one
-        self._duty, self._calling, self._asked_at = None, None, 0
+        self._duty, self._calling, self._asked_at, self._difference = None, None, 0, ""
         await self._client.call("announce this node", self._announce)
         return asyncio.create_task(self._beat())
 
@@ -62,7 +65,18 @@ class Membership:
     async def tell_duty(self, duty: Duty) -> None:
         """Say what this node is doing from now on; after a failure, the heartbeat repeats it."""
         self._duty, self._duty_at = duty, 0
-        self._duty_at = await self._follower.tell(pack_duty(self._client.metadata.node, duty))
+        await self._store_duty(duty, self._follower.tell)
+
+    def show_difference(self, difference: str) -> None:
+        """Add a difference of answers to this host's duty, where `status` of a URL finds it."""
+        self._difference, self._duty_at = difference, 0
+        self.repeat_duty()
+
+    async def _store_duty(self, duty: Duty, store: Callable[[bytes], Awaitable[int]]) -> None:
+        difference = self._difference
+        stored_at = await store(pack_duty(self._client.metadata.node, duty, difference))
+        if difference == self._difference:  # otherwise the heartbeat stores the new one
+            self._duty_at = stored_at
 
     def repeat_duty(self) -> None:
         """After a mark, repeat the duty at once: a script may begin there, and soon stop again."""
@@ -88,7 +102,7 @@ class Membership:
                         await store("state", pack_skipped(node, skipped))
                     # A node that begins at a snapshot reads no record before its mark.
                     if self._duty and self._duty_at <= self._follower.decoder.newest_mark_at:
-                        self._duty_at = await store("state", pack_duty(node, self._duty))
+                        await self._store_duty(self._duty, partial(store, "state"))
                 client.outage.succeeded("announce")
             except Exception as exc:  # also a bug of the store, which must not end this loop
                 cause = f"{client.store.name}: {str(exc) or 'no answer'}"

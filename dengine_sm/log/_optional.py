@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from dengine_sm._base.histogram import Durations
 from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._header import Applicant
 from dengine_sm.log._records import Duty, Position, Retention
 from dengine_sm.log._space import StoreSpace
@@ -65,6 +66,13 @@ class SupportsStoreSpace(Protocol):
 
     def store_space(self) -> StoreSpace:
         """Return the part that does so; also while the log is closed."""
+
+
+class SupportsAnswerExchange(Protocol):
+    """A shared log through which the hosts of a custom machine compare their answers."""
+
+    def answer_exchange(self) -> AnswerExchange:
+        """Return the part that does so."""
 
 
 class SupportsOldest(Protocol):

@@ -15,6 +15,8 @@
               CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
               CBOR [node, "extra", null]: the next mark is for a stop or a change of version
               CBOR [node, "duty", [format, activity]]: what a custom machine's host is doing
+              CBOR [node, "answers/1", [[first, last, checksum, has_values], ...]]: how it answered
+              CBOR [node, "erased", index]: no host may tell its answers up to there
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
@@ -39,14 +41,17 @@ The rules of these records:
                 replicas are compared.
     extra       The snapshot at that mark does not shorten the history.
     duty        "serves", "saves" or "stops", since 0.6.0. A host repeats it after each mark, and
-                hosts save in the order of these records.
+                hosts save in the order of these records. Since 0.8.0, a third item describes the
+                difference of answers that the host has found, for tools that have no code.
+    answers/1   Since 0.8.0; `_answer_comparison.py` has the checksum. No range reaches over a mark.
+    erased      A purge appends it, because a checksum can give a short secret away.
 """
 
 from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import StrEnum, auto
 from typing import NamedTuple
@@ -58,6 +63,7 @@ from dengine_sm._base.codec import decode, decode_prefix, encode
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError
+from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._envelopes import with_envelopes
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log._replica_comparison import CHECKSUM_BYTES, divergence_in, require_agreement
@@ -74,6 +80,7 @@ _FORMAT, _VERSION = "format", "version"
 _AWAITS, _OFFERS = "awaits", "offers"
 _EXTRA = "extra"
 _DUTY = "duty"
+_ANSWERS, _ERASED = "answers/1", "erased"
 _HEADER = "header"
 _MARK_BYTES = 8
 _MARKS_KEPT = 8
@@ -237,9 +244,32 @@ def pack_extra(node: str) -> bytes:
     return encode([node, _EXTRA, None])
 
 
-def pack_duty(node: str, duty: Duty) -> bytes:
+def pack_duty(node: str, duty: Duty, difference: str = "") -> bytes:
     """Return a `state` record that says what a host is doing; 0.5.0 ignores it."""
-    return encode([node, _DUTY, [*map(str, duty)]])
+    return encode([node, _DUTY, [*map(str, duty), *filter(None, [difference])]])
+
+
+def pack_answers(ranges: Sequence[Told]) -> bytes:
+    """Return a `state` record of how one host has answered some entries; 0.7.0 ignores it."""
+    return encode([ranges[0].node, _ANSWERS, [[*one[:4]] for one in ranges]])
+
+
+def answers_in(record: Record) -> list[Told]:
+    """Return the answers that a record tells; none for any other record."""
+    with suppress(ValueError):
+        match decode(record.data) if record.kind == "state" else None:
+            case [str(node), "answers/1", ranges]:
+                return _told_in(node, ranges)
+    return []
+
+
+def _told_in(node: str, ranges: Sequence[tuple[int, int, int, bool]]) -> list[Told]:
+    return [Told(*one[:4], node) for one in ranges]
+
+
+def pack_erased(node: str, index: int) -> bytes:
+    """Return a `state` record of a purge that erases the entries up to an index."""
+    return encode([node, _ERASED, index])
 
 
 def format_in(record: Record) -> str:
@@ -278,6 +308,8 @@ class Mark:
     """Of the newest mark after this entry; reads may lie between marks."""
     bytes_before: int = 0
     """That were read before it."""
+    answer_bytes_before: int = 0
+    """The part of `bytes_before` that records of answers take."""
     uploader: str = ""
     """The first node to tell its checksum since then."""
     checksum: bytes | None = None
@@ -323,7 +355,7 @@ class RecordDecoder:
     ) -> None:
         self.position = start
         """Up to where everything was read."""
-        self.read_bytes = 0
+        self.read_bytes = self._answer_bytes = 0
         self.marks = {start.index: Mark(start)}
         """The newest ones, by the index of the last entry before them."""
         self.heard_at: dict[str, int] = {}
@@ -342,6 +374,12 @@ class RecordDecoder:
         """What the latest `format` record says; a log of 0.4.0 has only these."""
         self.duties: dict[str, Duty] = {}
         """By node, in the order of their latest changes; some nodes may be gone."""
+        self.differences: dict[str, str] = {}
+        """By node, the difference of answers that its latest duty describes, if any."""
+        self.on_answers: Callable[[Told], None] = lambda told: None
+        """Is called with each range of answers that a host has told."""
+        self.answered_to = self.erased_to = 0
+        """The highest index in the records `answers/1`, and in the records `erased`."""
         self.header_at = 0
         """The position of the latest header that was read."""
         self._first_index = first_index
@@ -427,7 +465,17 @@ class RecordDecoder:
         """How the nodes' snapshots differed when they were last compared; else empty."""
         return divergence_in({LogId(self._term, at): one.told for at, one in self.marks.items()})
 
+    def difference_among(self, nodes: Iterable[str]) -> str:
+        """Return a difference of answers that one of some nodes has found; else nothing."""
+        return next(filter(None, map(self.differences.get, nodes)), "")
+
     def bytes_since(self, index: int) -> int:
+        """Return `stored_since` without the answers, which must not bring a snapshot forward."""
+        mark = self.marks.get(index)
+        answer_bytes = self._answer_bytes - (mark.answer_bytes_before if mark else 0)
+        return self.stored_since(index) - answer_bytes
+
+    def stored_since(self, index: int) -> int:
         """Return about how many bytes were read after the mark at an index."""
         mark = self.marks.get(index)
         return self.read_bytes - (mark.bytes_before if mark else 0)
@@ -439,7 +487,7 @@ class RecordDecoder:
         mark = self.marks.setdefault(self.position.index, Mark(self.position))
         mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
         mark.is_optional, mark.is_skipped, mark.skipped_by = False, False, set()
-        mark.is_declined = False
+        mark.is_declined, mark.answer_bytes_before = False, self._answer_bytes
         while len(self.marks) > _MARKS_KEPT:
             del self.marks[min(self.marks)]
         if self.position.index >= self._first_index - 1:
@@ -471,6 +519,14 @@ class RecordDecoder:
             if (duty := Duty(*checksum[:2])) != self.duties.get(node):
                 self.duties.pop(node, None)
                 self.duties[node] = duty
+            self.differences[node] = "".join(checksum[2:3])
+        elif index == _ANSWERS:
+            self._answer_bytes += len(record.data) + _STORED_BYTES
+            for told in _told_in(node, checksum):
+                self.answered_to = max(self.answered_to, told.last)
+                self.on_answers(told)
+        elif index == _ERASED:
+            self.erased_to = max(self.erased_to, checksum)
         elif index in (_AWAITS, _OFFERS):
             if mark := self.marks.get(checksum):
                 mark.awaited_by.add(node)

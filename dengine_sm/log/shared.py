@@ -5,7 +5,7 @@ is acknowledged only when its node has read it back.
 
 `SharedLog` opens and closes the log, and has the public members. Its parts do the work, and each
 uses only those before it: `StoreClient`, `Appender`, `Follower`, `HeaderKeeper`, and then
-`Membership`, `SnapshotExchange` and `StoreSpace`.
+`Membership`, `AnswerExchange`, `SnapshotExchange` and `StoreSpace`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, NotRunningError
 from dengine_sm.log import _records
+from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._appender import Appender, outcome_of
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._follower import Follower
@@ -81,6 +82,7 @@ class SharedLog:
         self._follower = follower = Follower(client, appender)
         self._keeper = HeaderKeeper(client, appender, follower)
         self._membership = Membership(client, appender, follower, self._keeper)
+        self._answer_exchange = AnswerExchange(client, appender, follower, self._membership)
         self._snapshots = SnapshotExchange(client, appender, follower, self._keeper)
         self._space = StoreSpace(client, follower)
         client.make_room = self._space.free
@@ -99,6 +101,7 @@ class SharedLog:
         self._beating: asyncio.Task[None] | None = None
         await client.begin(self.store, clock, self.count_retained)
         self._appender.begin()
+        self._answer_exchange.begin()
         self._space.begin(self._is_own_format)
         follower.has_caught_up = False
         # The released subclass `NatsLog` uses these three, and `_directory` and `_expected`.
@@ -245,8 +248,12 @@ class SharedLog:
 
     @property
     def divergence(self) -> str:
-        """How the nodes' snapshots differed when they were last compared; else empty."""
-        return self._follower.decoder.divergence
+        """How the nodes' snapshots differed when last compared, or their answers; else empty."""
+        return self._follower.decoder.divergence or self._answer_exchange.difference
+
+    def answer_exchange(self) -> AnswerExchange:
+        """Return the part that compares a custom machine's answers, for the node."""
+        return self._answer_exchange
 
     @property
     def max_append_bytes(self) -> int:
@@ -496,5 +503,7 @@ class SharedLog:
             {"node": readable(name), "address": address, "unread_messages": last - position}
             for name, address, position, _ in members
         ]
-        alarm = {"divergence": divergence} if (divergence := self.divergence) else {}
+        others = (one.name for one in members if one.name != self.node_name)
+        divergence = self.divergence or self._follower.decoder.difference_among(others)
+        alarm = {"divergence": divergence} if divergence else {}
         return with_space({**described, "nodes": nodes, **alarm}, self._space.measured)

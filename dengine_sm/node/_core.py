@@ -21,7 +21,9 @@ from typing import Any, cast
 
 from dengine_sm._backup.shipper import Shipper, checked_target, shown_target
 from dengine_sm._base.clock import Clock, LogClock
+from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
+from dengine_sm._base.service_decimals import starting_service
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import Capabilities, is_reproducible
@@ -70,6 +72,7 @@ from dengine_sm.node._auto_restore import (
     trial_config,
 )
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
+from dengine_sm.node._decimal_check import check_decimal_context
 from dengine_sm.node._defragment import Defragmenter
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import failed_command
@@ -81,6 +84,7 @@ from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._process_notes import CheckNote
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
+from dengine_sm.node._remedy import Remedy
 from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._shipped import Shipped
 from dengine_sm.node._snapshotter import Snapshotter
@@ -199,6 +203,7 @@ class NodeCore:
         self._applying: asyncio.Task[None] | None = None
         self._committing: asyncio.Task[None] | None = None
         self.failure: BaseException | None = None
+        self._remedy: Remedy | None = None
         self._stopping: asyncio.Task[None] | None = None
         self.stopped = asyncio.Event()
 
@@ -210,7 +215,8 @@ class NodeCore:
             self.log_abilities.decide(is_open=False)
             self._renew()
             try:
-                await self._open()
+                with starting_service():
+                    await self._open()
             except BaseException as exc:
                 self.failure = self.failure or exc
                 if self._has_taken_over:
@@ -383,11 +389,15 @@ class NodeCore:
             await self.last_snapshot.note_start()
 
     def _start_background_work(self) -> None:
+        if self.traits.kind is MachineKind.CUSTOM and not self.role.is_copy:
+            check_decimal_context(self.running().machine)
         if self.running().settings_command and self.running().repeats_settings:
             self._spawn(self._repeat_settings())
         self._spawn(self.snapshotter.run())
         if self.snapshotter.space is not None:
             self._spawn(self.snapshotter.space.watch())
+        if self.manager.exchange is not None and not self.role.is_copy:
+            self._spawn(self.manager.exchange.run())
         if not (self.role.is_copy and self.manager.evaluates):
             timers = _timer.run_timer(self.applier, self.front.propose_many, self.clock)
             self._jobs.add(self._spawn(timers))
@@ -650,6 +660,7 @@ class NodeCore:
         self.proposer.is_closed = True
         await cancel_all(self._tasks - {applying})
         try:
+            await self._use_log_last()
             # This ends the applier: an entry that is being applied is not interrupted.
             await self.log.close()
             if applying is not None:
@@ -669,12 +680,22 @@ class NodeCore:
             if applying is not None:
                 logger.info("node %s has stopped", self.config.node.name)
 
+    async def _use_log_last(self) -> None:
+        """Tell the last second's answers, which edited code may replay next; report a command."""
+        is_log_sound = not self.outage and (self.failure is None or self._remedy is not None)
+        if self.manager.exchange is not None and is_log_sound:
+            await self.manager.exchange.finish()
+        if self._remedy is not None:
+            await self._remedy.report_after_search()
+
     def _fail(self, error: BaseException) -> None:
         """Stop because log or machine failed. No entry is skipped to go on (NODE-8)."""
         if self.failure is None:
             if (failed := failed_command(error)) is not None:
                 is_shared, is_copy = self.shared is not None, self.role.is_copy or self._is_trial
-                failed.report(error, self.config, is_shared=is_shared, is_copy=is_copy)
+                parts = self.config, self.manager, self.directory
+                self._remedy = Remedy(failed, error, *parts, is_shared, is_copy)
+                self._remedy.report(may_wait=self._stopping is None)
             else:
                 logger.error("node %s stops: %s", self.config.node.name, error)
             self.failure = error

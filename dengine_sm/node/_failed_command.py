@@ -1,28 +1,21 @@
-"""Tells the operator which command has stopped a node, and how to continue (NODE-8)."""
+"""Describes the command at which a custom machine has raised; `_remedy.py` reports it."""
 
 from __future__ import annotations
 
-import logging
-import shlex
 import sys
 from pathlib import Path
 from traceback import walk_tb
 
 import attrs
 
-from dengine_sm._base.short_traceback import short_traceback
 from dengine_sm._base.signatures import class_of
 from dengine_sm._base.source_lines import raised_at
-from dengine_sm.config import NodeConfig
+from dengine_sm._simple.boundary import entry_that_raised
 from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
 
 _MARK = "_dengine_sm_failed_command"
-_REPORTED: dict[Path | None, FailedCommand] = {}
-"""The last report for each data directory; `connect` builds a new node for each attempt."""
-
-logger = logging.getLogger("dengine_sm.node")
 
 
 @attrs.frozen
@@ -37,78 +30,34 @@ class FailedCommand:
     machine: str
     """The class, as `--machine` takes it."""
     may_be_storage: bool
+    entry: tuple[int, int] | None = None
+    """The index and `time_ms` of the entry, if that is certain and `apply` can read them."""
 
     @classmethod
     def of(
         cls, name: str, machine: object, chunk: EntryBlock, error: BaseException
     ) -> FailedCommand:
         """Describe what a machine has raised for a chunk."""
-        (place, indexes), cause = locate(chunk, error), type(error).__name__ + raised_at(error)
+        entry, cause = entry_that_raised(machine, error), type(error).__name__ + raised_at(error)
+        place, indexes = locate(chunk, error, entry)
         return cls(
             f"the state machine {name!r} has raised {cause} while applying {place}",
             cause,
             {index: chunk.times[index - chunk.first_index] for index in indexes},
             _import_name(class_of(machine)),
             isinstance(error, StorageError),
+            (entry.index, entry.time_ms) if entry else None,
         )
 
     def mark(self, error: BaseException) -> None:
         """Attach this to an error. It is not wrapped, because callers catch it by its type."""
         vars(error)[_MARK] = self
 
-    def report(
-        self, error: BaseException, config: NodeConfig, *, is_shared: bool, is_copy: bool
-    ) -> None:
-        """Log why a node stops and how to go on, unless this process has just done so."""
-        path = None if is_copy else Path(config.node.data_dir).absolute()
-        if self._repeats(_REPORTED.get(path)) or not logger.isEnabledFor(logging.ERROR):
-            return
-        _REPORTED[path] = self
-        file, line, function, _ = logger.findCaller()
-        args = config.node.name, self.summary, self._remedy(config, path, is_shared)
-        info, text = (type(error), error, error.__traceback__), "node %s stops: %s. %s"
-        record = logger.makeRecord(
-            logger.name, logging.ERROR, file, line, text, args, info, function
-        )
-        # Formatters print this text, while an error tracker still gets the whole exception.
-        record.exc_text = short_traceback(error)
-        logger.handle(record)
-
-    def _repeats(self, other: FailedCommand | None) -> bool:
+    def repeats(self, other: FailedCommand | None) -> bool:
+        """Tell whether an earlier failure had the same cause and entry."""
         if other is None or other.cause != self.cause:
             return False
         return bool(self.suspects.items() & other.suspects.items())  # a replay has other chunks
-
-    def _remedy(self, config: NodeConfig, path: Path | None, is_shared: bool) -> str:
-        first, last = min(self.suspects), max(self.suspects)
-        data, legend, options, then = (
-            "DATA",
-            ". DATA is the directory, URL or backup",
-            "",
-            "use that",
-        )
-        if is_shared:
-            data, new = "OLD.toml", "NEW.toml"
-            legend = ". These files configure a node of this log, and one of a new log"
-            if config.log.url:  # it may hold a password
-                data, new = "'$URL'", "'$NEW_URL'"
-                legend = (
-                    ". First export URL as the URL of this log, and NEW_URL as that of a new one"
-                )
-            move = f"dengine-sm move ./restored --target {new} --machine {self.machine}"
-            then = f"run `{move}`, and start the service on the new log"
-        elif path is not None:
-            data, legend, then = shlex.quote(str(path)), "", "replace the data directory with that"
-            options = " --take-over" if config.backup.target else ""
-        doubt = "unless the storage is at fault, " if self.may_be_storage else ""
-        return (
-            f"The command is committed, so {doubt}every node stops there at every start; "
-            f"`dengine-sm history --target {data} --since {first} --until {last}` shows it. "
-            "Either fix the code to apply or reject it, and start again, which loses nothing. "
-            f"Or drop all commands from position {first} on: stop the service, run "
-            f"`dengine-sm restore {data} --until {first - 1} --target ./restored{options}`, "
-            f"then {then}{legend}"
-        )
 
 
 def failed_command(error: BaseException) -> FailedCommand | None:
@@ -116,13 +65,16 @@ def failed_command(error: BaseException) -> FailedCommand | None:
     return vars(error).get(_MARK)
 
 
-def locate(chunk: EntryBlock, error: BaseException | None = None) -> tuple[str, range]:
+def locate(
+    chunk: EntryBlock, error: BaseException | None = None, known: Entry | None = None
+) -> tuple[str, range]:
     """Describe the entries that may have caused an error, and return their indexes."""
     first, last = chunk.first_index, chunk.last_id.index
     place = f"the entry at position {first}"
     if first < last:
         place = f"the entries at positions {first} to {last}"
-        if held := [one for one in _entries_in_frames(error) if first <= one <= last]:
+        candidates = [known.index] if known else _entries_in_frames(error)
+        if held := [one for one in candidates if first <= one <= last]:
             first = last = held[-1]
             place += f", of which it held {first}"
     if chunk.format:

@@ -4,7 +4,8 @@ The next code may be edited, and its replay could change what was acknowledged. 
 snapshot, while the other hosts keep answering. It leaves that to processes with its format only in
 these cases:
 
-- Workers with the same code wait for its directory. The last of them decides anew.
+- Workers with the same code wait for its directory. The last of them decides anew. Not so once the
+  hosts differ: a worker would load the newest snapshot, which may be that of a host that is wrong.
 - Its start has replayed commands that no published snapshot covers. Its own code may be the edited
   one, and a withdrawn canary must not make its replay permanent.
 - It is a script, which would otherwise publish the whole state at each run: it is not declared as
@@ -63,7 +64,7 @@ class LastSnapshot:
         saved_to = await self._snapshotter.index_for_all()
         if self._applier.applied.index <= saved_to:
             return
-        workers = self._role.waiting_workers()
+        workers = [] if getattr(self._log, "divergence", "") else self._role.waiting_workers()
         if all([*hosts.values(), *workers]):
             self.is_left_to_worker = bool(workers)
             if workers or await self._is_left_to({*hosts}, saved_to):

@@ -37,6 +37,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import is_full_disk
 from dengine_sm.log._abilities import LogAbilities
+from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import change_in, reserved_in
 from dengine_sm.log.contract import Committed, SharedCommitLog
@@ -104,6 +105,8 @@ class MachineManager:
         """Also belongs to that machine; only a custom one has versions."""
         self.answers: AnswerNotes | None = None
         """Only a custom machine has these too."""
+        self.exchange: AnswerExchange | None = None
+        """Compares the answers of a custom machine with those of the other hosts."""
         self.chunk_s = 0.0
         """How long a custom machine has worked on the latest chunk."""
         self.overwritten: StateMachine | None = None
@@ -187,6 +190,9 @@ class MachineManager:
             self.answers = AnswerNotes(directory.path, self.versions.own, may_omit_values=limits)
             if directory.is_new or directory.is_restored:  # `rm -r DATA/*` spares the notes
                 self.answers.keep_only(1, 0)
+            if (log := self._abilities.answers) is not None:
+                self.exchange = log.answer_exchange()
+                self.answers.with_hosts = self.exchange.compare(has_values=not limits)
         until, level = self._log.last_log_id.index, logging.WARNING
         if reason is None and path is not None:
             self._use(machine := source.for_node(path))
@@ -322,6 +328,8 @@ class MachineManager:
         source = self._source
         if source.is_one_instance and self.machine is not None:
             raise CorruptionError(f"{reason}; start the node again to refill this state machine")
+        if self.answers is not None and self.answers.with_hosts is not None:
+            self.answers.with_hosts.forget()  # a purge may have erased their entries meanwhile
         if self._shared is not None:  # it may have purged entries after this node's snapshots
             await fetch_snapshot(self._shared, self._snapshots, self._source)
         # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory

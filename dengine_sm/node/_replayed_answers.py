@@ -7,23 +7,24 @@ matches only if the note is whole, and is about the same entry under the same `s
 The times are integers, whose `hash` is equal in all processes.
 
 The file `.answer-checksums` has 4 MiB, for the last 262,144 entries, and may be deleted. Backups do
-not have it, and a purge erases the notes of purged entries. Of a rejection, only the outcome is
-noted.
+not have it, and a purge erases the notes of purged entries. `log/_answer_comparison.py` has the
+checksum of an answer.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
 
 from zlib_ng.zlib_ng import crc32
 
-from dengine_sm.contract import ApplyResult, Outcome
+from dengine_sm.contract import ApplyResult
 from dengine_sm.entries import EntryBlock
+from dengine_sm.log._answer_comparison import NO_VALUE, REJECTED, AnswerComparison, checksums_of
 
 ANSWERS = ".answer-checksums"
 """Its dot makes earlier releases ignore it."""
@@ -33,10 +34,7 @@ _NOTE_BYTES, _pack = _NOTE.size, _NOTE.pack
 _SLOTS = 1 << 18
 _RING_BYTES = _SLOTS * _NOTE_BYTES
 _HEADER = b"DSAN\1".ljust(_NOTE_BYTES, b"\0")
-_REJECTED, _NO_VALUE = 1, 2
-"""They stand in for the checksum of an answer. The reason of a rejection may well vary."""
 _MASK = 0xFFFF_FFFF
-_APPLIED = Outcome.APPLIED
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -53,8 +51,10 @@ class AnswerNotes:
     def __init__(self, data_dir: Path, format: str = "", *, may_omit_values: bool = False) -> None:
         self.difference = ""
         """Describes the first entry whose answer has differed; empty if none has."""
+        self.with_hosts: AnswerComparison | None = None
+        """Gets the same answers, on a shared log."""
         self._path, self._may_omit_values = data_dir / ANSWERS, may_omit_values
-        self._salt = crc32(format.encode(errors="backslashreplace"))
+        self._salt = _salt_of(format)
         self._fd: int | None = None
         self._highest = 0
 
@@ -72,13 +72,12 @@ class AnswerNotes:
             return
         notes, at, last_times, salt = [], 0, None, 0
         try:
-            for result in results:
+            answers = checksums_of(results)
+            if self.with_hosts is not None:
+                self.with_hosts.add(first, commands, answers)
+            for answer in answers:
                 if times[at] is not last_times:
                     salt = self._salt ^ hash(last_times := times[at]) & _MASK
-                if result.outcome is _APPLIED:
-                    answer = _NO_VALUE if result.value is None else crc32(result.value)
-                else:
-                    answer = _REJECTED
                 notes.append(_pack(first + at, answer, crc32(commands[at], answer ^ salt)))
                 at += 1
             is_new = first > self._highest
@@ -104,8 +103,7 @@ class AnswerNotes:
                 _, answer, _ = _NOTE.unpack(notes[at])
                 if checksum != crc32(entries.payloads[at], before ^ salt):
                     continue
-                is_omitted = _NO_VALUE in (before, answer) and _REJECTED not in (before, answer)
-                if answer != before and not (self._may_omit_values and is_omitted):
+                if not is_same_answer(before, answer, self._may_omit_values):
                     self._report(index)
             notes[at] = _pack(index, before, checksum)  # callers were told the first answer
 
@@ -123,6 +121,12 @@ class AnswerNotes:
             "DATA' shows the command. Later differences are not logged",
             self.difference,
         )
+
+    def has_note(self, index: int) -> bool:
+        """Tell whether any run in this directory is known to have answered an entry."""
+        with suppress(OSError):
+            return bool(_NOTE.unpack(self._read(index, _NOTE_BYTES))[0] == index)
+        return False
 
     def keep_only(self, first: int, last: int) -> None:
         """Erase all notes but those of `[first, last]`: a checksum can give a short secret away."""
@@ -168,3 +172,39 @@ class AnswerNotes:
             self._write(0, notes[room:])
             notes = notes[:room]
         os.pwrite(self._fd or self._open(), notes, _NOTE_BYTES + start)
+
+
+class StoredNotes:
+    """The notes of a data directory as they are now, for a tool that may only read.
+
+    Args:
+        data_dir: may be in use.
+        formats: the versions whose notes count.
+
+    Raises:
+        OSError: the file exists, and cannot be read.
+    """
+
+    def __init__(self, data_dir: Path, formats: Iterable[str]) -> None:
+        self._salts, self._ring = [*map(_salt_of, formats)], b""
+        with suppress(FileNotFoundError):
+            if (content := (data_dir / ANSWERS).read_bytes()).startswith(_HEADER):
+                self._ring = content[len(_HEADER) :]
+        self._ring = self._ring.ljust(_RING_BYTES, b"\0")
+
+    def answer_to(self, index: int, times: tuple[int, int], command: bytes) -> int | None:
+        """Return the checksum of the answer that an entry's caller got; None without a note."""
+        noted, answer, checksum = _NOTE.unpack_from(self._ring, index % _SLOTS * _NOTE_BYTES)
+        starts = (answer ^ salt ^ hash(times) & _MASK for salt in self._salts)
+        is_whole = noted == index and any(checksum == crc32(command, one) for one in starts)
+        return answer if is_whole else None
+
+
+def is_same_answer(one: int, other: int, may_omit_values: bool) -> bool:
+    """Compare the checksums of two answers, of which an answer limit may have omitted a value."""
+    is_omitted = NO_VALUE in (one, other) and REJECTED not in (one, other)
+    return one == other or (may_omit_values and is_omitted)
+
+
+def _salt_of(format: str) -> int:
+    return crc32(format.encode(errors="backslashreplace"))

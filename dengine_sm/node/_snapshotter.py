@@ -344,6 +344,8 @@ class Snapshotter:
     def _is_due(self) -> bool:
         if self.index < self._required or (self.space and self.space.needs_snapshot):
             return True
+        if self.space and self.space.is_outgrown(self._regular_index):
+            return True
         if self.index + 1 < self._log.first_index and not self._log.is_shared:
             return True  # snapshots were lost: only the state has what came before the log
         due_bytes = min(max(self._min_log_bytes, self.size_bytes), self._log.max_bytes / 3)

@@ -53,7 +53,8 @@ class NodeStatus(_Counted):
     backup: BackupStatus | None = attrs.field(default=None, eq=False)
     """The continuous backup, if the node has one."""
     divergence: str = attrs.field(default="", eq=False)
-    """How the replicas differed when their snapshots were last compared; else empty."""
+    """How the replicas' snapshots differed when they were last compared, or where the hosts of a
+    custom machine have answered differently since this node's start; else empty."""
     replay_difference: str = attrs.field(default="", eq=False)
     """Names the first entry that a custom machine has replayed with another answer; else empty."""
     ready: bool = attrs.field(default=False, eq=False)

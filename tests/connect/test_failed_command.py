@@ -1,19 +1,27 @@
 """What a process logs when `apply` raises, and that the remedy in it works."""
 
+import asyncio
 import logging
 import re
 import shlex
+import shutil
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from connect.test_urls import url as url
 from support.cli import cli
+from support.departures import prompt_departures  # noqa: F401 - a fixture
+from support.polling import until
 from support.sums import Brittle
+from support.tills import Mistyped, Till
 from support.wallets import node_of, wallet
 
-from dengine_sm import ClientError, DEngineError, ProposalOutcomeUnknown, connect
+from dengine_sm import ClientError, DEngineError, ProposalOutcomeUnknown, Rejected, connect
+from dengine_sm.log._answer_exchange import AnswerExchange
+from dengine_sm.node import _remedy
 
 
 def stop_with(command, where, earlier=1, **options):
@@ -92,6 +100,107 @@ def test_the_remedy_works_as_printed(tmp_path, url, monkeypatch, caplog, kind, e
     assert ("wordy" in shown, "add 1" in shown) == (True, False)
     with connect(Brittle, where, **options) as connection:
         assert int(connection.execute(b"add 10")) == earlier + 10
+
+
+@pytest.fixture(params=["directory", pytest.param("url", marks=pytest.mark.slow)])
+def where(request, tmp_path, prompt_departures):  # noqa: F811 - the fixture
+    return request.getfixturevalue("url") if request.param == "url" else tmp_path / "data"
+
+
+def printed_lines(text):
+    return re.findall(r"(?m)^ +(?:if \(self.entry|raise Rejected).*\n", text)
+
+
+def test_the_printed_lines_reject_only_that_entry(where, caplog):
+    with connect(Till, where) as till, till.serve():
+        assert [till.execute(one) for one in (b"100", b"-30")] == [b"99", b"68"]
+        with pytest.raises(ClientError):
+            till.execute(b"ten")
+    assert_one_short_report(caplog.text)
+    assert caplog.text.index("applies the command") < caplog.text.index("general check")
+    source = "def apply(self, command):\n{}    return Till.apply(self, command)"
+    exec(
+        source.format("".join(printed_lines(caplog.text))),
+        names := {"Till": Till, "Rejected": Rejected},
+    )
+    caplog.clear()
+
+    with connect(type("Till", (Till,), {"apply": names["apply"]}), where) as till, till.serve():
+        assert (till.execute(b"1"), "dengine_sm_diverged 0" in till.metrics()) == (b"68", True)
+        with pytest.raises(ClientError):
+            till.execute(b"ten")
+
+
+def test_no_lines_are_printed_for_a_command_that_was_answered(where, tmp_path, monkeypatch, caplog):
+    with connect(Till, where) as till, till.serve():
+        till.execute(b"101")
+        till.execute(b"5")
+    if isinstance(where, Path):
+        shutil.rmtree(where / "snapshots")
+        (where / "STATE").unlink()
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new container"))
+
+    def load(self, path):
+        assert path.read_text() == "0", "only the empty state loads, so the log is replayed"
+
+    with pytest.raises(DEngineError):
+        connect(type("Till", (Mistyped,), {"load": load}), where).serve()
+
+    assert ("answered this command before" in caplog.text, printed_lines(caplog.text)) == (True, [])
+
+
+@pytest.mark.slow
+def test_a_host_finds_the_later_answer_of_one_with_other_code(url, tmp_path, monkeypatch, caplog):
+    def serve(host, machine):
+        monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / host))
+        return stack.enter_context(connect(machine, url).serve())
+
+    async def once_told(exchange, index, _):
+        await asyncio.to_thread(old.close)  # in place of the wait; it tells its answers
+        return await is_answered(exchange, index, 0)
+
+    is_answered = AnswerExchange.is_answered
+    monkeypatch.setattr(AnswerExchange, "is_answered", once_told)
+    monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
+    with ExitStack() as stack:
+        old, _ = serve("old", Till), serve("new", Mistyped)
+        old.execute(b"101")
+        old.execute(b"5")
+        until(lambda: "fix the code" in caplog.text)
+
+    assert ("answered this command before" in caplog.text, printed_lines(caplog.text)) == (True, [])
+
+
+class PlainTill:
+    snapshot_format, needs_serve, total, fee = "till/1", True, 0, 1
+    apply, query, save, load = Till.apply, Till.query, Till.save, Till.load
+
+
+class WithOwnEntry(Till):
+    entry = "a name of its own"
+
+
+@pytest.mark.parametrize("machine", [PlainTill, WithOwnEntry, wallet(1)])
+async def test_no_lines_are_printed_for_a_class_without_entry(tmp_path, caplog, machine):
+    async with node_of(machine, tmp_path) as node:
+        with pytest.raises(ProposalOutcomeUnknown):
+            await node.propose(b"ten")
+
+    assert ("general check" in caplog.text, "self.entry" in caplog.text) == (True, False)
+
+
+async def test_the_lines_name_the_entry_that_raised_not_one_that_apply_holds(tmp_path, caplog):
+    class Holding(Till):
+        def apply(self, command):
+            earlier, self._held = getattr(self, "_held", None), self.entry
+            return b"%d" % int(command) + bytes(earlier is None)
+
+    async with node_of(Holding, tmp_path) as node:
+        with pytest.raises(ProposalOutcomeUnknown):
+            await node.propose_many([b"1", b"ten", b"2"])
+
+    assert "== (2, " in printed_lines(caplog.text)[0]
+    assert "--since 2 --until 2" in caplog.text
 
 
 @pytest.mark.slow

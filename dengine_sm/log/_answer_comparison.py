@@ -1,0 +1,144 @@
+"""Compares the answers of one state of a custom machine with those that hosts have told.
+
+Each entry has a checksum of its answer, which is 4 bytes in little-endian order. The checksum of
+several entries is the CRC-32 of these. Both are part of the log's format, `answers/1`:
+
+    a rejection                   1; its reason may well vary
+    an answer without a value     2
+    an entry without a command    3; also a retry, and the entry that opens a session
+    any other answer              the CRC-32 of its value
+
+A machine with `SupportsAnswerLimit` omits values depending on its chunks. So it counts every
+answer as one without a value, and is compared only with machines that do the same.
+"""
+
+from __future__ import annotations
+
+import heapq
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from zlib_ng.zlib_ng import crc32
+
+from dengine_sm.contract import ApplyResult, Outcome
+
+REJECTED, NO_VALUE, NO_COMMAND = 1, 2, 3
+
+_WORD = struct.Struct("<I")
+_KEPT = 1 << 18
+"""The answers of at least this many entries stay in memory."""
+_APPLIED = Outcome.APPLIED
+
+
+class Told(NamedTuple):
+    """How a host has answered the entries `[first, last]`."""
+
+    first: int
+    last: int
+    checksum: int
+    has_values: bool
+    node: str
+
+    @property
+    def place(self) -> str:
+        """The log indexes, for a message."""
+        if self.first == self.last:
+            return f"the log index {self.first}"
+        return f"the log indexes {self.first} to {self.last}"
+
+
+def checksums_of(results: Iterable[ApplyResult]) -> list[int]:
+    """Return the checksum of each result."""
+    return [
+        REJECTED
+        if one.outcome is not _APPLIED
+        else NO_VALUE
+        if one.value is None
+        else crc32(one.value)
+        for one in results
+    ]
+
+
+class AnswerComparison:
+    """Keeps the checksums of the latest consecutive answers, and compares what hosts tell.
+
+    It does not use the notes in the data directory. Those keep the first answer that any run has
+    given, and would raise an alarm about a state that a repair has replaced.
+
+    Args:
+        has_values: False for a machine with `SupportsAnswerLimit`.
+        on_compared: is called with what a host has told, and whether this state agrees.
+    """
+
+    def __init__(self, has_values: bool, on_compared: Callable[[Told, bool], None]) -> None:
+        self._has_values, self._on_compared = has_values, on_compared
+        self._first, self.last, self._words = 1, 0, bytearray()
+        self._waiting: list[tuple[int, Told]] = []
+        """A heap of what was told of entries that are not applied yet, by their last index."""
+
+    def add(self, first: int, commands: Sequence[bytes], checksums: Sequence[int]) -> None:
+        """Note the `checksums_of` a chunk's results; after a gap, forget the earlier ones."""
+        if first != self.last + 1:
+            self.forget()
+            self._first = first
+        if not self._has_values:
+            checksums = [one if one == REJECTED else NO_VALUE for one in checksums]
+        if not all(commands):
+            pairs = zip(commands, checksums, strict=True)
+            checksums = [one if command else NO_COMMAND for command, one in pairs]
+        self._words += struct.pack(f"<{len(checksums)}I", *checksums)
+        self.last = first + len(checksums) - 1
+        while self._waiting and self._waiting[0][0] <= self.last:
+            self._compare(heapq.heappop(self._waiting)[1])
+        if (surplus := self.last - self._first - _KEPT) > _KEPT:
+            del self._words[: surplus * _WORD.size]
+            self._first += surplus
+
+    def forget(self) -> None:
+        """Drop the checksums of a state that is being replaced."""
+        self._first, self.last, self._words = 1, 0, bytearray()
+
+    def hear(self, told: Told) -> None:
+        """Compare what a host has told, now or when its entries are applied."""
+        if told.last <= self.last:
+            self._compare(told)
+        else:
+            heapq.heappush(self._waiting, (told.last, told))
+
+    def _compare(self, told: Told) -> None:
+        if told.first >= self._first and told.has_values == self._has_values:
+            self._on_compared(told, told.checksum == crc32(self._slice(told.first, told.last)))
+
+    def _slice(self, first: int, last: int) -> bytearray:
+        start, stop = first - self._first, last + 1 - self._first
+        return self._words[start * _WORD.size : stop * _WORD.size]
+
+    def checksums(self, first: int, last: int) -> list[int]:
+        """Return the checksum of each entry of a range that has just been compared."""
+        return [word for (word,) in _WORD.iter_unpack(self._slice(first, last))]
+
+    def next_command(self, after: int) -> int:
+        """Return the index of the first kept command after an index; one after `last` if none."""
+        index, words = max(after + 1, self._first), self._words
+        while index <= self.last:
+            if _WORD.unpack_from(words, (index - self._first) * _WORD.size) != (NO_COMMAND,):
+                break
+            index += 1
+        return index
+
+    def to_tell(self, node: str, after: int, cuts: Iterable[int]) -> list[Told]:
+        """Return the answers after an index, in ranges that begin with a command.
+
+        Args:
+            node: the name of this host.
+            after: the last index that needs no telling.
+            cuts: a range ends at each, so that a host which begins there can compare the next.
+        """
+        ranges = []
+        for last in sorted({self.last, *(one for one in cuts if one < self.last)}):
+            if (first := self.next_command(after)) <= last:
+                checksum = crc32(self._slice(first, last))
+                ranges.append(Told(first, last, checksum, self._has_values, node))
+                after = last
+        return ranges

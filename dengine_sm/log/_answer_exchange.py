@@ -1,0 +1,157 @@
+"""Lets the hosts of a custom machine compare their answers through the shared log.
+
+Once a second, a host appends a checksum of its new answers, unless another host has appended an
+equal one. Every other host, and every later replay, compares. A difference is only an alarm: it
+stops nothing, because a machine may answer with the clock and still have a sound state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Coroutine
+from contextlib import suppress
+from functools import partial
+
+from dengine_sm._base.ticks import until_tick
+from dengine_sm.log._answer_comparison import AnswerComparison, Told
+from dengine_sm.log._appender import Appender
+from dengine_sm.log._follower import Follower
+from dengine_sm.log._local_metadata import readable
+from dengine_sm.log._membership import Membership
+from dengine_sm.log._records import answers_in, pack_answers, pack_erased
+from dengine_sm.log._store_client import ANSWER_S, StoreClient
+from dengine_sm.log.store import Place, StoreFullError
+
+_TELL_S = 1.0
+_STALE_S = 2.5
+"""A host that was frozen or cut off for longer is not live, so a purge has not waited for it."""
+_ALARM = (
+    "%s, so their states may differ. Either a rule has changed without a new snapshot_format, or "
+    "a command was sent before every host understood it, or apply is not deterministic. To repair "
+    "the states, stop all hosts but one whose state is right, send one command, restart that host "
+    "cleanly, and start the others with its code. If no host is right, first start one with the "
+    "earlier code, before any other stops. Later differences are not logged"
+)
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+class AnswerExchange:
+    """One node's part; it does nothing until the node calls `compare`."""
+
+    def __init__(
+        self, client: StoreClient, appender: Appender, follower: Follower, membership: Membership
+    ) -> None:
+        self._client, self._appender = client, appender
+        self._follower, self._membership = follower, membership
+        follower.on_answers = self._hear
+        self.begin()
+
+    def begin(self) -> None:
+        """Forget the previous run of the node."""
+        self.difference = ""
+        """Describes the first difference that this run has found; empty without one."""
+        self._comparison: AnswerComparison | None = None
+        self._told_to = 0
+        """The log has this host's answers up to this index, from this host or from another."""
+        self._in_touch_s: float | None = None
+        """When `_tell` has last succeeded; None for a node that only compares, such as a client."""
+        self.has_heard_erased = False
+        """Whether a host has told of erased entries since `erase`, as one that lags may."""
+
+    def compare(self, *, has_values: bool) -> AnswerComparison:
+        """Return the comparison to which the node adds the answers of its machine."""
+        self._comparison = AnswerComparison(has_values, self._note)
+        return self._comparison
+
+    def _hear(self, told: Told) -> None:
+        self.has_heard_erased |= told.first <= self._follower.decoder.erased_to
+        if self._comparison is not None:
+            self._comparison.hear(told)
+
+    def _note(self, told: Told, is_equal: bool) -> None:
+        assert self._comparison is not None
+        if is_equal and told.first <= self._first_untold(self._comparison):
+            self._told_to = max(self._told_to, told.last)
+        if is_equal or self.difference:
+            return
+        own, other = readable(self._client.metadata.node), readable(told.node)
+        hosts = f"two runs of the host {own}" if own == other else f"the hosts {own} and {other}"
+        self.difference = f"{hosts} have answered a command at {told.place} differently"
+        self._membership.show_difference(self.difference)
+        logger.error(_ALARM, self.difference)
+
+    def run(self) -> Coroutine[None, None, None]:
+        """Return the work of a host that has caught up: to tell its new answers every second."""
+        self._in_touch_s = (
+            time.monotonic()
+        )  # now, because a brief run may stop before its task runs
+        return self._repeat()
+
+    async def _repeat(self) -> None:
+        task = asyncio.current_task()
+        while task and not task.cancelling():  # a store may swallow the cancellation
+            await asyncio.sleep(until_tick(_TELL_S))
+            await self._tell()
+
+    async def finish(self) -> None:
+        """Tell the last answers after `run` was cancelled, unless the log is slow."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                await self._tell()
+
+    async def _tell(self) -> None:
+        """Append the answers that the log does not have; after a failure, the next call does."""
+        if self._in_touch_s is None:
+            return
+        with suppress(Exception):  # also a bug of the store; an outage has its own warning
+            if time.monotonic() > self._in_touch_s + _STALE_S and self._untold():
+                await self._follower.read_barrier()  # a purge may have erased these answers
+            if untold := self._untold():
+                with suppress(StoreFullError):
+                    await self._appender.offer(pack_answers(untold))
+                    self._told_to = max(self._told_to, untold[-1].last)
+            self._in_touch_s = time.monotonic()
+
+    def _untold(self) -> list[Told]:
+        if (comparison := self._comparison) is None:
+            return []
+        self._told_to = self._first_untold(comparison) - 1
+        node, marks = self._client.metadata.node, self._follower.decoder.marks
+        return comparison.to_tell(node, self._told_to, marks)
+
+    def _first_untold(self, comparison: AnswerComparison) -> int:
+        return comparison.next_command(max(self._told_to, self._follower.decoder.erased_to))
+
+    async def erase(self, index: int) -> None:
+        """Have all hosts keep their answers up to an index to themselves, because of a purge."""
+        self.has_heard_erased = False
+        await self._follower.tell(pack_erased(self._client.metadata.node, index))
+
+    async def is_answered(self, index: int, wait_s: float) -> bool:
+        """Tell whether a host has got past an entry at which this node has stopped reading.
+
+        Args:
+            index: of the entry.
+            wait_s: how long other live hosts get to tell of it; they may be applying it now.
+
+        Raises:
+            DEngineError: that is not known.
+        """
+        client, decoder = self._client, self._follower.decoder
+        if decoder.answered_to >= index:
+            return True
+        if {one.name for one in await client.members()} - {client.metadata.node}:
+            await asyncio.sleep(wait_s)
+        if any(one.position.index >= index for one in await client.manifest.published()):
+            return True
+        place = Place(decoder.position.sequence)
+        tail = await client.tail(place)
+        while place.position < tail:
+            for record in await client.retry.call("read the log", partial(client.read, place)):
+                if any(one.last >= index for one in answers_in(record)):
+                    return True
+                place = Place(*record[:2])
+        return False

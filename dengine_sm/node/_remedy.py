@@ -1,0 +1,134 @@
+"""Tells the operator which command has stopped a node, and how to continue (NODE-8).
+
+The best remedy is code that applies the command. The next one rejects only its entry, which is safe
+only if no caller has got an answer to it. So the node looks for a recorded answer first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shlex
+from contextlib import suppress
+from pathlib import Path
+
+import attrs
+
+from dengine_sm._base.short_traceback import short_traceback
+from dengine_sm.config import NodeConfig
+from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._failed_command import FailedCommand
+from dengine_sm.node._machine_manager import MachineManager
+
+_TOLD_S = 2.0
+"""Within this time, a host that has applied a command has told its answer."""
+_SEARCH_S = 3.0
+_REPORTED: dict[Path | None, FailedCommand] = {}
+"""The last report for each data directory; `connect` builds a new node for each attempt."""
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+@attrs.define
+class Remedy:
+    """The report of one failed command, which a process logs only once."""
+
+    _failed: FailedCommand
+    _error: BaseException
+    _config: NodeConfig
+    _manager: MachineManager
+    _directory: DataDirectory
+    _is_shared: bool
+    _is_copy: bool
+    """Whether the data directory is a temporary one."""
+
+    def report(self, *, may_wait: bool) -> None:
+        """Log it now, unless that may wait for `report_after_search`, and needs the shared log."""
+        if (entry := self._failed.entry) is None or (notes := self._manager.answers) is None:
+            self._log(is_answered=None)
+        elif notes.has_note(entry[0]) or entry[0] <= self._directory.reached.index:
+            self._log(is_answered=True)
+        elif not self._is_shared:
+            self._log(is_answered=False)
+        elif not may_wait or self._manager.exchange is None:
+            self._log(is_answered=None)
+
+    async def report_after_search(self) -> None:
+        """Look for another host's answer in the log, which is still open, and finish `report`."""
+        entry, exchange, is_answered = self._failed.entry, self._manager.exchange, None
+        if entry is None or exchange is None or not self._is_news():
+            return
+        try:
+            with suppress(Exception):  # also a bug of the store, which must not prevent the stop
+                async with asyncio.timeout(_TOLD_S + _SEARCH_S):
+                    is_answered = await exchange.is_answered(entry[0], _TOLD_S)
+        finally:
+            self._log(is_answered)
+
+    @property
+    def _path(self) -> Path | None:
+        return None if self._is_copy else Path(self._config.node.data_dir).absolute()
+
+    def _is_news(self) -> bool:
+        is_repeated = self._failed.repeats(_REPORTED.get(self._path))
+        return logger.isEnabledFor(logging.ERROR) and not is_repeated
+
+    def _log(self, is_answered: bool | None) -> None:
+        """Log the report, given whether any host has answered the command; None if not known."""
+        if not self._is_news():
+            return
+        _REPORTED[self._path], error = self._failed, self._error
+        file, line, function, _ = logger.findCaller()
+        args = self._config.node.name, self._failed.summary, self._advice(is_answered)
+        info, text = (type(error), error, error.__traceback__), "node %s stops: %s. %s"
+        record = logger.makeRecord(
+            logger.name, logging.ERROR, file, line, text, args, info, function
+        )
+        # Formatters print this text, while an error tracker still gets the whole exception.
+        record.exc_text = short_traceback(error)
+        logger.handle(record)
+
+    def _advice(self, is_answered: bool | None) -> str:
+        failed, config, path = self._failed, self._config, self._path
+        first, last = min(failed.suspects), max(failed.suspects)
+        data, legend = "DATA", ". DATA is the directory, URL or backup"
+        options, then = "", "use that"
+        if self._is_shared:
+            data, new = "OLD.toml", "NEW.toml"
+            legend = ". These files configure a node of this log, and one of a new log"
+            if config.log.url:  # it may hold a password
+                data, new = "'$URL'", "'$NEW_URL'"
+                legend = (
+                    ". First export URL as the URL of this log, and NEW_URL as that of a new one"
+                )
+            move = f"dengine-sm move ./restored --target {new} --machine {failed.machine}"
+            then = f"run `{move}`, and start the service on the new log"
+        elif path is not None:
+            data, legend, then = shlex.quote(str(path)), "", "replace the data directory with that"
+            options = " --take-over" if config.backup.target else ""
+        doubt = "unless the storage is at fault, " if failed.may_be_storage else ""
+        return (
+            f"The command is committed, so {doubt}every node stops there at every start; "
+            f"`dengine-sm history --target {data} --since {first} --until {last}` shows it. "
+            "To lose nothing, fix the code so that it applies the command, and start again. Do not "
+            "add a general check that rejects it: the replay would also reject earlier commands, "
+            f"which were acknowledged. {self._rejection(is_answered)}"
+            f"As a last resort, drop all commands from position {first} on: stop the service, run "
+            f"`dengine-sm restore {data} --until {first - 1} --target ./restored{options}`, "
+            f"then {then}{legend}"
+        )
+
+    def _rejection(self, is_answered: bool | None) -> str:
+        """Return the advice to reject only this entry, unless a caller may have got its answer."""
+        if is_answered:
+            return "A host has answered this command before, so go back to the code that it ran. "
+        if (entry := self._failed.entry) is None or is_answered is None:
+            return ""
+        return (
+            "No answer to this command is recorded. If no host has ever answered it, you can "
+            "instead reject only this entry, with these lines at the top of apply:\n"
+            f"    if (self.entry.index, self.entry.time_ms) == {entry}:\n"
+            '        raise Rejected("this command has stopped the service")\n'
+            "They can go once neither the retained history nor a backup that you may restore has "
+            f"the command at position {entry[0]}. "
+        )

@@ -1,0 +1,276 @@
+"""The hosts of a custom machine compare their answers through the shared log."""
+
+import asyncio
+import sqlite3
+from contextlib import AsyncExitStack, closing
+
+import pytest
+from conformance.stores import Unsynced
+from support.departures import prompt_departures  # noqa: F401 - a fixture
+from support.polling import until_async
+from support.tills import Dearer, Picky, Raised, Till, WithReset
+from support.wallets import crash, node_of
+
+from dengine_sm import ProposalOutcomeUnknown
+from dengine_sm._admin.purge import purge
+from dengine_sm.config import SnapshotSection
+from dengine_sm.log import _answer_exchange
+from dengine_sm.log._answer_comparison import Told
+from dengine_sm.log._records import answers_in, pack_answers
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import Place, Record, StoreFullError, StoreUnavailableError
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._role import DEFAULT_ROLE, Role
+from dengine_sm.server._monitoring import Monitoring
+
+
+class Store(Unsynced):
+    refusal, refused, until_back, tails = None, 0, None, 0
+
+    async def read(self, after):
+        records = await super().read(after)
+        if self.until_back is None:
+            return records
+        await self.until_back()
+        self.until_back = None
+        return ()
+
+    async def tail(self, after):
+        self.tails += self.until_back is not None
+        return await super().tail(after)
+
+    def insert(self, key, kind, data, after):
+        """Store a `state` record also after a place that was trimmed, as NATS does."""
+        last = Place(self.bounds(Place())[1])
+        return super().insert(key, kind, data, last if kind == "state" else after)
+
+    async def append(self, key, kind, data, after):
+        if self.refusal and b"answers/1" in data:
+            self.refused += 1
+            raise self.refusal
+        return await super().append(key, kind, data, after)
+
+
+class Hosts(AsyncExitStack):
+    """Their timers do not fire, so a test decides when each tells its answers."""
+
+    def __init__(self, directory):
+        super().__init__()
+        self.directory = directory
+
+    async def start(self, name, machine=Till, role=DEFAULT_ROLE, **sections):
+        log = SharedLog(self.directory / name / "log", Store(self.directory / "log.db"))
+        node = node_of(machine, self.directory / name, log, role, **sections)
+        return await self.enter_async_context(node)
+
+    def told(self):
+        with closing(sqlite3.connect(self.directory / "log.db")) as db:
+            rows = db.execute("SELECT kind, data FROM records ORDER BY position").fetchall()
+        return [one[:2] for row in rows for one in answers_in(Record(0, 0, *row, 0))]
+
+
+@pytest.fixture
+async def hosts(tmp_path, monkeypatch, prompt_departures):  # noqa: F811
+    monkeypatch.setattr(_answer_exchange, "_TELL_S", 1e6)
+    async with Hosts(tmp_path) as hosts:
+        yield hosts
+
+
+async def exchange(*nodes):
+    """Let each node tell its answers in turn, and all of them read that."""
+    for node in nodes:
+        await node.wait_ready()
+        await core_of(node).manager.exchange._tell()
+    for node in nodes:
+        await node.wait_ready()
+
+
+def alarms(caplog):
+    return [one.getMessage() for one in caplog.records if "differently" in one.getMessage()]
+
+
+def differing(*nodes):
+    return [bool(one.status().divergence) for one in nodes]
+
+
+async def metric_of(node):
+    text = (await Monitoring(node)("GET", "/metrics", {}, b""))[2].decode()
+    return float(text.partition("\ndengine_sm_diverged ")[2].split()[0])
+
+
+async def test_each_host_logs_one_error_and_keeps_serving(hosts, caplog):
+    old, new = await hosts.start("old"), await hosts.start("new", Dearer)
+
+    for _ in range(2):
+        await old.propose_many([b"100", b"100"])
+        await exchange(old, new)
+
+    assert [one.levelname for one in caplog.records] == ["ERROR"] * 2
+    for node, text in zip((new, old), alarms(caplog), strict=True):
+        assert text.startswith(node.status().divergence)
+        assert all(word in text for word in ("/old", "/new", "indexes 1 to 2 ", "send one command"))
+        assert (await metric_of(node), node.status().ready) == (1, True)
+        assert (await node.describe_log())["divergence"] == node.status().divergence
+    assert [(await one.propose(b"1")).value for one in (old, new)] == [b"396", b"342"]
+
+
+async def test_equal_answers_are_told_once_and_an_idle_host_appends_nothing(hosts):
+    nodes = [await hosts.start(name) for name in "abc"]
+
+    for command in b"5", b"refuse", b"", b"nothing", b"":
+        await nodes[1].propose(command)
+        await exchange(*nodes)
+        await exchange(*nodes)
+
+    assert hosts.told() == [(1, 1), (2, 2), (4, 4)]
+    assert (differing(*nodes), await metric_of(nodes[0])) == ([False] * 3, 0)
+
+
+async def test_a_host_tells_its_answers_by_itself(hosts, monkeypatch):
+    monkeypatch.setattr(_answer_exchange, "_TELL_S", 0.01)
+    old, new = await hosts.start("old"), await hosts.start("new", Dearer)
+
+    await old.propose(b"100")
+
+    await until_async(lambda: all(differing(old, new)))
+
+
+async def test_a_command_that_is_sent_one_deploy_early_raises_the_alarm(hosts):
+    old, new = await hosts.start("old"), await hosts.start("new", WithReset)
+    await new.propose(b"100")
+    await exchange(old, new)
+    assert differing(old, new) == [False, False]
+
+    await new.propose(b"refuse")
+    await exchange(old, new)
+
+    assert differing(old, new) == [True, True]
+
+
+@pytest.mark.slow
+async def test_a_raised_version_raises_no_alarm(hosts, caplog):
+    old = await hosts.start("old")
+    await old.propose(b"100")
+    await exchange(old)
+    await crash(old)
+
+    new = [await hosts.start(name, Raised) for name in ("old", "new")]
+    await new[0].propose(b"100")
+    await exchange(*new)
+
+    assert (alarms(caplog), len(hosts.told())) == ([], 2)
+
+
+async def test_a_host_that_a_command_stops_tells_the_answers_before_it(hosts, caplog):
+    old = await hosts.start("old")
+    await old.propose_many([b"100", b"-30"])
+    with pytest.raises(ProposalOutcomeUnknown):
+        await old.propose(b"ten")
+    await old.stop()
+
+    assert differing(await hosts.start("new", Picky)) == [True]
+    assert "indexes 1 to 2 " in alarms(caplog)[0]
+
+
+@pytest.mark.slow
+async def test_a_replay_from_a_snapshot_compares_the_commands_just_after_it(hosts):
+    old = await hosts.start("old")
+    await old.propose(b"100")
+    await old.take_snapshot()
+    await old.propose(b"100")
+    await exchange(old)
+    await crash(old)
+
+    assert "index 2 " in (await hosts.start("new", Dearer)).status().divergence
+
+
+async def test_a_client_compares_but_tells_nothing(hosts):
+    host = await hosts.start("host")
+    client = await hosts.start("client", Dearer, Role(is_visitor=True))
+    await client.propose(b"100")
+
+    await exchange(client, host)
+    await client.stop()
+    await exchange(host)
+
+    assert (differing(host, client), hosts.told()) == ([False, True], [(1, 1)])
+
+
+@pytest.mark.parametrize("refusal", [StoreFullError("full"), StoreUnavailableError("away")])
+async def test_a_full_store_or_an_outage_only_delays_the_comparison(hosts, monkeypatch, refusal):
+    old, new = await hosts.start("old"), await hosts.start("new", Dearer)
+    freed = []
+    for node in old, new:
+        monkeypatch.setattr(core_of(node).log._client, "make_room", lambda *one: freed.append(one))
+    monkeypatch.setattr(Store, "refusal", refusal)
+    await old.propose(b"100")
+    await exchange(old, new)
+    assert (differing(old, new), core_of(old).log.store.refused, freed) == ([False] * 2, 1, [])
+
+    monkeypatch.setattr(Store, "refusal", None)
+    await exchange(old, new)
+
+    assert differing(old, new) == [True, True]
+
+
+async def test_answers_bring_a_snapshot_forward_only_for_the_limit_of_the_store(hosts, monkeypatch):
+    node = await hosts.start("a", snapshot=SnapshotSection(min_log_bytes=1 << 20))
+    core = core_of(node)
+    for _ in range(5):
+        await node.propose(b"5")
+        before = node.statistics().replay_bytes
+        await exchange(node)
+        assert node.statistics().replay_bytes == before
+
+    assert not core.snapshotter._is_due()
+    monkeypatch.setattr(Store, "max_bytes", 3 * before + 1, raising=False)
+    assert core.snapshotter._is_due()
+
+
+@pytest.mark.slow
+async def test_a_purge_leaves_no_checksum_of_what_it_erased(hosts, caplog):
+    nodes = [await hosts.start(name) for name in "ab"]
+    await nodes[0].propose(b"1234")
+    await exchange(*nodes)
+    untold = await nodes[0].propose(b"5678")
+
+    await purge(nodes[0])
+    later = await nodes[0].propose(b"1")
+    await exchange(*nodes)
+
+    assert untold.index < later.index
+    assert (hosts.told(), alarms(caplog)) == ([(later.index, later.index)], [])
+
+
+@pytest.mark.slow
+async def test_a_purge_also_deletes_a_checksum_that_arrives_meanwhile(hosts, monkeypatch):
+    node = await hosts.start("a")
+    await node.propose(b"1234")
+    late, defragment = [pack_answers([Told(1, 1, 7, False, "lagging")])], node.defragment
+
+    async def append_late():
+        if late:
+            await core_of(node).log._follower.tell(late.pop())
+        await defragment()
+
+    monkeypatch.setattr(type(node), "defragment", lambda _: append_late())
+    await purge(node)
+
+    assert (late, hosts.told()) == ([], [])
+
+
+@pytest.mark.slow
+async def test_a_host_that_was_cut_off_during_a_purge_keeps_the_erased_answers(hosts, monkeypatch):
+    node, away = await hosts.start("a"), await hosts.start("b")
+    await away.propose(b"1234")
+    store, is_back = core_of(away).log.store, asyncio.Event()
+    store.until_back = is_back.wait
+    await purge(node)
+    monkeypatch.setattr(_answer_exchange, "_STALE_S", 0)
+
+    telling = asyncio.create_task(core_of(away).manager.exchange._tell())
+    await until_async(lambda: telling.done() or store.tails)
+    is_back.set()
+    await telling
+
+    assert hosts.told() == []
