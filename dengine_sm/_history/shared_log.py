@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm._base.signatures import offered
 from dengine_sm._history.source import NoHistoryError
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import NodeConfig
@@ -19,6 +20,7 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, CorruptionError, SnapshotError
 from dengine_sm.log._abilities import LogAbilities
+from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._header import Found, check_place, find_header, place_of
 from dengine_sm.log._local_metadata import LocalMetadata, readable
 from dengine_sm.log._records import (
@@ -35,7 +37,7 @@ from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log._space import measure, with_space
 from dengine_sm.log.contract import CommitLog, Committed, PurgedError
-from dengine_sm.log.store import LogStore, Member, MissingLogError, Place, Record
+from dengine_sm.log.store import LogStore, Member, MissingLogError, Place, Record, SupportsPeek
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
@@ -47,11 +49,19 @@ _COMPARED_SNAPSHOTS = 8
 
 @contextmanager
 def on_servers(
-    config: NodeConfig, scratch: Path, *, may_create: bool = False, may_be_filling: bool = False
+    config: NodeConfig,
+    scratch: Path,
+    *,
+    may_create: bool = False,
+    may_be_filling: bool = False,
+    only_reads: bool = False,
 ) -> Iterator[OnServers]:
-    """Yield the configured shared log; not in a running event loop."""
+    """Yield the configured shared log; not in a running event loop.
+
+    With `only_reads`, it writes not even a barrier, and may miss the newest records.
+    """
     with _store_of(config, may_create) as (store, identity, format, loop):
-        yield OnServers(store, identity, format, scratch, loop, may_be_filling)
+        yield OnServers(store, identity, format, scratch, loop, may_be_filling, only_reads)
 
 
 def delete_older_history(config: NodeConfig) -> None:
@@ -104,7 +114,10 @@ class OnServers:
         scratch: Path,
         loop: asyncio.AbstractEventLoop,
         may_be_filling: bool = False,
+        only_reads: bool = False,
     ) -> None:
+        peeking = offered(store, SupportsPeek) if only_reads else None
+        self._find_end = peeking.peek_tail if peeking else partial(store.tail, Place())
         self._store, self._run, self._format = store, loop.run_until_complete, format
         self._retry = RetryPolicy(_TIMEOUT_S)
         self._manifest, self._fetched = SnapshotManifest(store, self._retry), scratch / "fetched"
@@ -141,7 +154,7 @@ class OnServers:
             self._positions[start] = one.position
         if any(one.origin.term != self.term or not one.position.sequence for one in published):
             self._positions = {k: v for k, v in self._positions.items() if k in self._published}
-        self._tail: int = self._call("find the end of the log", self._store.tail, Place())
+        self._tail: int = self._call("find the end of the log", self._find_end)
 
     def _call(self, what: str, method: Callable[..., Any], *arguments: object) -> Any:
         return self._run(self._retry.call(what, partial(method, *arguments)))
@@ -176,22 +189,23 @@ class OnServers:
 
     def describe(self) -> dict[str, Any]:
         """Return what a node's status has of the log."""
+        members = self.nodes()
         nodes = [
             {"node": readable(name), "address": address, "unread_messages": max(0, self._tail - at)}
-            for name, address, at, _ in self.nodes()
+            for name, address, at, _ in members
         ]
-        alarm = {"divergence": divergence} if (divergence := self._divergence()) else {}
+        alarm = {"divergence": divergence} if (divergence := self._divergence(members)) else {}
         described = self._call("describe the log", self._store.describe)
         return with_space({**described, "nodes": nodes, **alarm}, self._run(measure(self._store)))
 
-    def _divergence(self) -> str:
+    def _divergence(self, members: Sequence[Member]) -> str:
         """Return how the replicas differed when last compared, which may precede a snapshot."""
         for start in [*self._positions][-_COMPARED_SNAPSHOTS:]:
             decoder = self._decoder(start)
             with suppress(PurgedError, CorruptionError):  # a later start may do
                 for records in self._records(decoder.position.sequence):
                     decoder.read(records)
-                return decoder.divergence
+                return decoder.divergence or decoder.difference_among(one.name for one in members)
         return ""
 
     def starts(self) -> list[LogId]:
@@ -224,9 +238,12 @@ class OnServers:
             raise SnapshotError(f"the snapshot at {start} was deleted meanwhile") from exc
         return store.publish(directory, published.metadata)
 
-    def blocks(self, start: LogId) -> Iterator[EntryBlock]:
-        """Yield the entries after a start."""
+    def blocks(
+        self, start: LogId, on_answers: Callable[[Told], None] = lambda told: None
+    ) -> Iterator[EntryBlock]:
+        """Yield the entries after a start, and pass on the answers that hosts have told."""
         decoder = self._decoder(start)
+        decoder.on_answers = on_answers
         for records in self._records(decoder.position.sequence):
             yield from (one.entries for one in decoder.read(records) if type(one) is Committed)
 

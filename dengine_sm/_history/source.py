@@ -137,7 +137,7 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
     Raises:
         ConfigError, StorageError, SnapshotError: there is no such log range.
     """
-    with _read_errors():
+    with read_errors():
         if not (starts := source.starts()):
             raise StorageError(_NO_START)
         if since == OLDEST and (pieces := offered(source, SupportsHoles)):
@@ -154,7 +154,7 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
         first = last if since is None else _position(source, starts, since) or oldest
         first = min(first, last, key=lambda point: point.index)
         start, snapshot = sound_start(source, [one for one in starts if one.index <= first.index])
-        format = snapshot.metadata.format if snapshot else _first_format(source)
+        format = snapshot.metadata.format if snapshot else first_format(source)
         misdated = _misdated(source, starts, last) if until and until.time_ms is not None else 0
         blocks = partial(_blocks, source, start, last.index)
         return LogRange(
@@ -173,7 +173,7 @@ def _despite_damage() -> Iterator[None]:
         pass
 
 
-def _first_format(source: Source) -> str:
+def first_format(source: Source) -> str:
     """Return the format at the first entry; a custom machine may have changed its version since."""
     if not is_built_in(source.format):
         with _despite_damage():
@@ -249,7 +249,7 @@ def _position(source: Source, starts: list[LogId], moment: Moment | None) -> Log
 def _blocks(source: Source, start: LogId, last: int) -> Iterator[EntryBlock]:
     if start.index == last:
         return
-    with _read_errors():
+    with read_errors():
         for block in source.blocks(start):
             yield EntryBlock.of(block[: last + 1 - block.first_index])
             if block.last_id.index >= last:
@@ -258,7 +258,8 @@ def _blocks(source: Source, start: LogId, last: int) -> Iterator[EntryBlock]:
 
 
 @contextmanager
-def _read_errors() -> Iterator[None]:
+def read_errors() -> Iterator[None]:
+    """Explain that a running node has purged what a reader was about to read."""
     try:
         yield
     except PurgedError as exc:

@@ -127,9 +127,11 @@ _branch_option = click.option(
     "dengine-sm verify --target monday.tar --machine bank:Wallet",
     "dengine-sm verify --target /var/lib/dengine --config node.toml",
     "dengine-sm verify --target s3://bucket/shop",
+    "dengine-sm verify --target '$DATABASE_URL' --machine bank:Wallet --replay",
 )
 @target_option(
-    "A backup, or the data directory or the .toml file of a stopped node.",
+    "A backup, or the data directory or the .toml file of a stopped node. With --replay, a data "
+    "directory or a log's URL, which may be in use.",
     ARGUMENT,
     is_required=True,
 )
@@ -137,8 +139,22 @@ _branch_option = click.option(
 @machine_option("Also install the snapshots with this class.")
 @backend_option("Also install the snapshots with this backend.")
 @config_option("Also install the snapshots with the [state_machine] of this file.")
+@click.option(
+    "--replay",
+    is_flag=True,
+    help="Instead, replay the retained log with a custom state machine's code, and compare its "
+    "answers with the recorded ones.",
+)
+@moment_option("--since", "With --replay, compare only the commands from this point on.")
 @json_option
-def verify(target: Target, branch: int | None, machine: str | None, as_json: bool) -> None:
+def verify(
+    target: Target,
+    branch: int | None,
+    machine: str | None,
+    replay: bool,
+    since: Moment | None,
+    as_json: bool,
+) -> None:
     """Check every byte of a backup (- for standard input), or of a stopped node's data directory.
 
     Of a continuous backup, it reads every object that a restore would, and says up to which
@@ -146,16 +162,28 @@ def verify(target: Target, branch: int | None, machine: str | None, as_json: boo
     a temporary directory. Changes nothing. Exit code 4 if something is missing, damaged, of an
     unknown format, or does not install.
 
-    It replays no log. If the code no longer reads the format of an older snapshot, it only names
-    that snapshot. --json reports what it has installed in `installed`. A copy of a running node's
-    directory can be missing the end of the log.
+    Without --replay, it replays no log. If the code no longer reads the format of an older
+    snapshot, it only names that snapshot. --json reports what it has installed in `installed`. A
+    copy of a running node's directory can be missing the end of the log.
 
     It cannot tell that a backup's writer has stopped, or that an older copy has replaced the
     backup. To notice that, compare its last log index with `shipped_index` in the node's status. A
     damaged object stays until it expires; a new target gives you an intact backup at once.
+
+    --replay finds a rule that has changed without a new snapshot_format, and needs only the right
+    to read. It begins at the oldest retained snapshot of the code's version, or at the last one up
+    to --since. Exit code 1 if an answer differs or the code raises; 7 if it has compared nothing.
+    A command that returns no answer does not count as compared, though a new rejection of it is
+    found. A directory has the answers of its last 262,144 entries. A shared log has one checksum
+    for about a second of commands, so --since leaves out the rest of that second.
     """
     from dengine_sm._admin.verify import verify_directory
 
+    if replay:
+        _verify_replay(target, branch, machine, since, as_json)
+        return
+    if since is not None:
+        raise click.UsageError("--since: expected --replay as well")
     data = target.data() if target.kind is Kind.CONFIG else target.location
     if data.kind is Kind.LOG and target.kind is Kind.CONFIG and not target.config().log.url:
         data = parse(target.config().node.data_dir)  # a node of a cluster has snapshots
@@ -196,6 +224,18 @@ def verify(target: Target, branch: int | None, machine: str | None, as_json: boo
     if problems:
         raise click.exceptions.Exit(_exit_codes.STORAGE)
     _print_extent(installer, as_json)
+
+
+def _verify_replay(
+    target: Target, branch: int | None, machine: str | None, since: Moment | None, as_json: bool
+) -> None:
+    from dengine_sm.cli._replay import verify_replay
+
+    if branch:
+        raise click.UsageError("expected only one of --replay and --branch")
+    if (installer := _installer(target, machine)) is None:
+        raise click.UsageError("--replay: expected the code, as --machine, --backend or --config")
+    verify_replay(target, installer.source, since, as_json)
 
 
 def _installer(target: Target, machine: str | None) -> Installer | None:

@@ -22,19 +22,21 @@ CONFIG = 3
 STORAGE = 4
 REQUEST = 5
 UNKNOWN = 6
+NOT_COMPARED = 7
 NOT_RUN = 127
 INTERRUPTED = 130
 
 MEANINGS = {
     OK: "done; also a node that SIGTERM or Ctrl-C told to stop",
     NEGATIVE: "done, and the answer is no: key absent, swap not matched, lock taken, "
-    "lines refused, clauses not passed, deploy would fail",
+    "lines refused, clauses not passed, deploy would fail, replay differs",
     USAGE: "the command line is wrong",
     CONFIG: "a location, the configuration, a plugin or an extra is wrong or missing",
     STORAGE: "storage refused or is damaged, or a node stopped itself",
     REQUEST: "server, log or backup unreachable, or request refused; nothing was written",
     UNKNOWN: "the request failed after it was sent; a write may or may not have happened. "
     "Also a lock that was lost",
+    NOT_COMPARED: "`verify --replay` has found no recorded answer to compare",
     NOT_RUN: "the command of `lock` could not be started",
     INTERRUPTED: "interrupted by Ctrl-C",
 }

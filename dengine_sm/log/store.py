@@ -40,6 +40,7 @@ __all__ = [
     "StoreUnavailableError",
     "SupportsGroupTrim",
     "SupportsOwnLogHint",
+    "SupportsPeek",
     "SupportsPlace",
     "SupportsSpace",
 ]
@@ -130,8 +131,8 @@ class LogStore(Protocol):
     `append` and one `read` at a time. Each may raise `StoreUnavailableError`, and is then repeated.
     Any other `DEngineError` is final, and from `append` it means that this call stored nothing.
 
-    A store may also offer `SupportsGroupTrim`, `SupportsOwnLogHint`, `SupportsPlace`,
-    `SupportsSpace` and `dengine_sm.log.contract.SupportsHurry`.
+    A store may also offer `SupportsGroupTrim`, `SupportsOwnLogHint`, `SupportsPeek`,
+    `SupportsPlace`, `SupportsSpace` and `dengine_sm.log.contract.SupportsHurry`.
 
     `SharedLog` repeats a failed call every 50 ms, and cancels an attempt only at the log's timeout,
     30 s by default. It cancels `announce` after 2 s. Each `read` that it has to cancel doubles the
@@ -256,6 +257,14 @@ class SupportsOwnLogHint(Protocol):
     @property
     def own_log_hint(self) -> str:
         """An instruction that ends a sentence, such as `add schema=NAME to the URL`."""
+        ...
+
+
+class SupportsPeek(Protocol):
+    """A store whose `tail` appends a barrier, which a user who may only read cannot. Optional."""
+
+    async def peek_tail(self) -> int:
+        """Return the position of the newest record without a write; it may be out of date."""
         ...
 
 

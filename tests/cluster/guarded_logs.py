@@ -1,4 +1,7 @@
-"""One server of each shared log, with TLS, a user `shop`, and a user `idle` who lacks rights."""
+"""One server of each shared log, with TLS and the users `shop`, `reader` and `idle`.
+
+`reader` may only read, and `idle` has no rights.
+"""
 
 import os
 import signal
@@ -33,6 +36,9 @@ class GuardedLog:
     def url(self, name, login="shop:secret", ca="ca.pem"):
         return self.template.format(name=name, login=login, ca=self.directory / ca)
 
+    def reader_url(self, name):
+        return self.url(name, login="reader:secret")
+
 
 def _certify(directory):
     authority, pem = trustme.CA(), directory / "server.pem"
@@ -50,7 +56,9 @@ def postgres(directory):
         pem.chmod(0o600)
         os.chown(pem, server.directory.stat().st_uid, -1)
         server.sql(
-            *(f"CREATE ROLE {one} LOGIN PASSWORD 'secret'" for one in ("shop", "idle")),
+            *(f"CREATE ROLE {one} LOGIN PASSWORD 'secret'" for one in ("shop", "idle", "reader")),
+            "GRANT pg_read_all_data TO reader",
+            "ALTER ROLE reader SET default_transaction_read_only = on",
             "GRANT CREATE ON DATABASE postgres TO shop",
             *(f"ALTER SYSTEM SET ssl_{one}_file = '{pem}'" for one in ("cert", "key")),
         )
@@ -72,6 +80,13 @@ def etcd(directory):
     with members(directory, 1, "--bcrypt-cost=4") as cluster:
         cluster.prefix, pem, port = "/", _certify(directory), free_port()
         cluster.ctl("user", "add", "idle:secret")
+        for line in (
+            "user add reader:secret",
+            "role add reading",
+            "role grant-permission reading --prefix=true read /",
+            "user grant-role reader reading",
+        ):
+            cluster.ctl(*line.split())
         cluster.require_users()
         cluster.kill(0)
         urls = f"--listen-client-urls=http://127.0.0.1:{cluster.ports[0]},https://127.0.0.1:{port}"
@@ -97,6 +112,10 @@ def nats(directory):
         A {{ jetstream: enabled, users: [
             {{ user: shop, password: %s }}
             {{ user: idle, password: secret, permissions: {{ publish: other }} }}
+            {{ user: reader, password: secret, permissions: {{ publish: [
+                "$JS.API.INFO", "$JS.API.STREAM.INFO.>", "$JS.API.STREAM.MSG.GET.>",
+                "$JS.API.CONSUMER.>"
+            ] }} }}
             {{ user: deaf, password: secret, permissions: {{ subscribe: other }} }}
             {{ user: blind, password: secret,
                permissions: {{ publish: {{ deny: "$JS.API.CONSUMER.>" }} }} }}

@@ -214,6 +214,10 @@ class NatsStore:
             await self._check(after)
         return await self._barrier(after)
 
+    async def peek_tail(self) -> int:
+        """Return the stream's last sequence, as the server that answers knows it."""
+        return (await self._info()).state.last_seq
+
     async def _barrier(self, after: Place) -> int:
         self._barriers += 1
         await self._take_room(0, self.max_bytes / (16 if self._barriers > _FIRST_BARRIERS else 9))

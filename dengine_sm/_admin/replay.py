@@ -1,0 +1,244 @@
+"""Replays the retained log with a custom machine's code, and compares the recorded answers.
+
+A shared log has the checksums that its hosts have told, each of about a second of commands. A
+data directory has a note for each of its latest entries. Both are only read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+
+import attrs
+
+from dengine_sm._admin.recover import scratch_for
+from dengine_sm._base.format_names import as_declared, rename_advice, without_version
+from dengine_sm._base.library_errors import is_error
+from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.short_traceback import one_line
+from dengine_sm._base.source_lines import raised_at
+from dengine_sm._history.shared_log import OnServers, on_servers
+from dengine_sm._history.source import InDirectory, first_format, read_errors
+from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._loader.source import MachineSource, install_into
+from dengine_sm._loader.traits import traits_of
+from dengine_sm.config import NodeConfig
+from dengine_sm.contract import ApplyResult, LogId, StateMachine
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError
+from dengine_sm.files import make_directory, storage_errors
+from dengine_sm.log._answer_comparison import (
+    NO_COMMAND,
+    NO_VALUE,
+    AnswerComparison,
+    Told,
+    checksums_of,
+)
+from dengine_sm.node._failed_command import FailedCommand
+from dengine_sm.node._replayed_answers import ANSWERS, StoredNotes, is_same_answer
+from dengine_sm.node._session_table import SessionTable
+from dengine_sm.node._versions import Versions, parts
+from dengine_sm.snapshots import PublishedSnapshot, sessions_in
+
+
+@attrs.define
+class Replayed:
+    """The result of a replay. The counts are of commands, from `since` on."""
+
+    replayed: int = 0
+    without_value: int = 0
+    """The commands that the code has accepted without an answer, which shows no changed rule."""
+    compared: int = 0
+    """The others, if their answer is recorded."""
+    difference: Told | None = None
+    """The first one. Its `node` is empty for the notes of a directory."""
+    next_snapshot: int = 0
+    """The index of the first retained snapshot after that difference; 0 if there is none."""
+    failure: str = ""
+    """What the code has raised, which has ended the replay."""
+    other_version: str = ""
+    """The version of the data, if its commands are not those of the code."""
+
+
+def replay_answers(
+    where: Path | NodeConfig,
+    source: MachineSource,
+    since: Moment | None,
+    report: Callable[[int], object],
+) -> Replayed:
+    """Replay in a temporary directory; not in a running event loop.
+
+    Args:
+        where: a data directory, in use or not, or the configuration of a shared log.
+        source: the code.
+        since: the first command to compare; the replay begins at the last snapshot up to there.
+        report: gets the size of the commands that were replayed.
+
+    Raises:
+        ConfigError: the code is no custom state machine, or not the one of this data.
+        StorageError, SnapshotError, CommitLogError: the history cannot be read or loaded.
+    """
+    if not traits_of(sample := source.sample()).is_versioned_by_node:
+        raise ConfigError(
+            f"--replay: {source.name!r} is no custom state machine, so edited code cannot change "
+            "what its log means; to check the deploy of a Machine, use 'dengine-sm plan'"
+        )
+    if source.is_one_instance or source.shares_state:
+        raise ConfigError(
+            f"--replay: two instances of {source.name!r} share their state, so a replay could "
+            "change that of the service; keep it in the instance, or in its directory"
+        )
+    versions = Versions(sample, None)
+    with scratch_for(source) as scratch, read_errors():
+        if isinstance(where, Path):
+            with storage_errors(where / ANSWERS, "read"):
+                notes = StoredNotes(where, versions.alike)
+            return _Replay(InDirectory(where), notes, source, versions, since).run(scratch, report)
+        with on_servers(where, scratch, only_reads=True) as log:
+            return _Replay(log, None, source, versions, since).run(scratch, report)
+
+
+class _Replay:
+    def __init__(
+        self,
+        history: InDirectory | OnServers,
+        notes: StoredNotes | None,
+        source: MachineSource,
+        versions: Versions,
+        since: Moment | None,
+    ) -> None:
+        self._history, self._notes, self._source, self._versions = history, notes, source, versions
+        self._since, self._found = since or Moment(0), Replayed()
+        self._snapshot_at = cache(history.snapshot)
+        self._may_omit = Capabilities.of(source.sample(), source.name).limit_answers is not None
+        self._comparison = AnswerComparison(not self._may_omit, self._note_range)
+        self._skipped_to = 0
+        """The last entry before `since`."""
+        self._is_compared = bytearray()
+        """A flag for each entry after those; several hosts may have told of the same command."""
+
+    def run(self, scratch: Path, report: Callable[[int], object]) -> Replayed:
+        found, starts = self._found, self._history.starts()
+        if (start := self._first_start(starts)) is None:
+            return found
+        self._skipped_to, snapshot = start.index, self._snapshot_at(start)
+        self._versions.begin(self._format_at(start))
+        sessions = SessionTable(sessions_in(snapshot.directory) if snapshot else b"")
+        with (
+            asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner,
+            _started(self._source, scratch / "state") as machine,
+        ):
+            if snapshot is not None:
+                runner.run(_load(machine, self._source.name, snapshot, scratch / "snapshot"))
+            # The log is read outside the event loop, because a shared log runs its own.
+            for stored in (part for block in self._blocks(start) for part in parts(block)):
+                entries, _ = sessions.admit(stored, self._versions.admit(stored))
+                try:
+                    self._compare(entries, runner.run(machine.apply_chunk(entries)))
+                except BaseException as exc:
+                    if not is_error(exc):
+                        raise
+                    summary = FailedCommand.of(self._source.name, machine, entries, exc).summary
+                    found.failure = f"{summary}: {one_line(exc)}"
+                    break
+                report(sum(map(len, stored.payloads)))
+        found.compared = self._is_compared.count(1)
+        if (told := found.difference) is not None:
+            found.next_snapshot = next((one.index for one in starts if one.index >= told.last), 0)
+        return found
+
+    def _first_start(self, starts: list[LogId]) -> LogId | None:
+        """Return the state to begin with; None if no retained one has the code's commands."""
+        if not starts:
+            raise StorageError(
+                "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
+            )
+        if not self._has_own_commands(starts[-1]):
+            newest, own = as_declared(self._format_at(starts[-1])), self._versions.own
+            is_namesake = without_version(newest) == without_version(own)
+            if not (is_namesake or newest in self._versions.readable):
+                raise ConfigError(
+                    f"the data has the format {newest!r}, but {self._source.name!r} writes "
+                    f"{own!r}; expected the --machine or --backend that wrote it"
+                    + rename_advice(newest, own)
+                )
+            self._found.other_version = newest
+            return None
+        if (time_ms := self._since.time_ms) is None:
+            count = bisect_right(starts, self._since.index or 0, key=lambda one: one.index)
+        else:
+            count = bisect_right(starts, time_ms, key=self._history.time_at)
+        # Versions only rise, and a shared log has to download a snapshot to tell its format.
+        return starts[bisect_left(starts, True, max(0, count - 1), key=self._has_own_commands)]
+
+    def _format_at(self, start: LogId) -> str:
+        snapshot = self._snapshot_at(start)
+        return snapshot.metadata.format if snapshot else first_format(self._history)
+
+    def _has_own_commands(self, start: LogId) -> bool:
+        return as_declared(self._format_at(start)) in self._versions.alike
+
+    def _blocks(self, start: LogId) -> Iterator[EntryBlock]:
+        if isinstance(self._history, OnServers):
+            return self._history.blocks(start, self._comparison.hear)
+        return self._history.blocks(start)
+
+    def _compare(self, entries: EntryBlock, results: Sequence[ApplyResult]) -> None:
+        found, since, answers = self._found, self._since, checksums_of(results)
+        indexes = range(entries.first_index, entries.last_id.index + 1)
+        is_own = entries.format == self._versions.own
+        for index, times, command, answer in zip(
+            indexes, entries.times, entries.payloads, answers, strict=True
+        ):
+            if index < (since.index or 0) or times[0] < (since.time_ms or 0):
+                self._skipped_to = index
+                continue
+            self._is_compared.append(0)
+            if not command:
+                continue
+            found.replayed += 1
+            found.without_value += answer == NO_VALUE or (self._may_omit and self._notes is None)
+            noted = self._notes.answer_to(index, times, command) if self._notes and is_own else None
+            if noted is not None:
+                self._is_compared[-1] = NO_VALUE not in (answer, noted)
+                if not is_same_answer(answer, noted, self._may_omit):
+                    found.difference = found.difference or Told(index, index, noted, True, "")
+        if is_own and self._notes is None:
+            self._comparison.add(entries.first_index, entries.payloads, answers)
+
+    def _note_range(self, told: Told, is_equal: bool) -> None:
+        if told.first <= self._skipped_to:
+            return
+        answers = self._comparison.checksums(told.first, told.last)
+        for at, answer in enumerate(answers, told.first - self._skipped_to - 1):
+            self._is_compared[at] = answer not in (NO_VALUE, NO_COMMAND)
+        if not is_equal:
+            self._found.difference = min(self._found.difference or told, told)
+
+
+@contextmanager
+def _started(source: MachineSource, directory: Path) -> Iterator[StateMachine]:
+    make_directory(directory)
+    source.claim(directory)
+    (machine := source.for_node(directory)).start()
+    try:
+        yield machine
+    finally:
+        with suppress(Exception):  # it is deleted next
+            machine.stop()
+
+
+async def _load(machine: StateMachine, name: str, snapshot: PublishedSnapshot, copy: Path) -> None:
+    """Install a copy, because a machine may add or change files, as SQLite does."""
+    make_directory(copy)
+    snapshot.copy_to(copy)
+    try:
+        await install_into(machine, snapshot.metadata, copy)
+    except Exception as exc:
+        cause = f"{one_line(exc)}{raised_at(exc.__cause__ or exc)}"
+        last = snapshot.metadata.last_included
+        raise SnapshotError(f"{name!r} cannot install the snapshot at {last}: {cause}") from exc

@@ -1,0 +1,85 @@
+"""`verify --replay`: tries a custom machine's new code on the commands that its log retains."""
+
+from __future__ import annotations
+
+import click
+
+from dengine_sm._admin.replay import Replayed, replay_answers
+from dengine_sm._base.inputs import printable
+from dengine_sm._base.points_in_time import Moment
+from dengine_sm._loader.source import MachineSource
+from dengine_sm._locations.parsing import Kind
+from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._output import print_result, progress_bar
+from dengine_sm.cli._target import Target
+from dengine_sm.errors import ConfigError
+from dengine_sm.log._local_metadata import readable
+
+
+def verify_replay(
+    target: Target, source: MachineSource, since: Moment | None, as_json: bool
+) -> None:
+    """Print the result, and exit with its code unless commands were compared and all agree."""
+    if (data := target.data()).kind not in (Kind.DIRECTORY, Kind.LOG):
+        raise ConfigError(
+            f"--replay: {data} is {data.kind.value}, which has no recorded answers; expected the "
+            "service's data directory, or its log's URL"
+        )
+    data.require_data()
+    with progress_bar("replaying") as advance:
+        where = target.config() if data.kind is Kind.LOG else data.path
+        found = replay_answers(where, source, since, advance)
+    code, problem, told = _exit_codes.OK, "", found.difference
+    if told or found.failure:
+        code, problem = _exit_codes.NEGATIVE, "\n".join(filter(None, _failures(found)))
+    elif not found.compared:
+        code, problem = _exit_codes.NOT_COMPARED, f"nothing was compared: {_why_none(found, since)}"
+    facts = {
+        "path": str(data),
+        "replayed": found.replayed,
+        "compared": found.compared,
+        "without_answer": found.without_value,
+        "difference": told
+        and {"first": told.first, "last": told.last, "host": readable(told.node) or None},
+        "problem": problem or None,
+    }
+    commands = f"{found.replayed} command{'s' * (found.replayed != 1)}"
+    text = f"{source.name!r} has replayed {commands}, and compared the answers of {found.compared}"
+    if found.without_value:
+        text += f"; {found.without_value} return no answer"
+    print_result(as_json, facts, f"{text}\n{problem or 'they are the same as the recorded ones'}")
+    if code:
+        raise click.exceptions.Exit(code)
+
+
+def _failures(found: Replayed) -> list[str]:
+    if (told := found.difference) is None:
+        return [found.failure]
+    host = f"the host {printable(readable(told.node))}" if told.node else "the service"
+    skip = f"--since {found.next_snapshot}"
+    if not found.next_snapshot:
+        skip = "--since with the log index of the next snapshot"
+    return [
+        f"this code answers a command at {told.place} differently than {host} did; "
+        f"'dengine-sm history --since {told.first} --until {told.last}' shows it. If you have "
+        "changed a rule, raise the number in snapshot_format. Otherwise apply is not "
+        f"deterministic, or this is an earlier incident, which you can skip: add {skip}",
+        found.failure,
+    ]
+
+
+def _why_none(found: Replayed, since: Moment | None) -> str:
+    if found.other_version:
+        return (
+            f"the commands are those of {found.other_version!r}, and another version may answer "
+            "them differently"
+        )
+    if not found.replayed:
+        where = f"from {since} on" if since else "after its oldest snapshot of this version"
+        return f"the log retains no command {where}"
+    if found.without_value == found.replayed:
+        return "apply returns no answers; let it return what the command has changed"
+    return (
+        "no answer to these commands is recorded. A shared log has none from releases before "
+        "0.8.0, and a directory has none from before its restore"
+    )
