@@ -20,6 +20,7 @@ from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.deprecation import loaded, old_parameters
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.points_in_time import shown
+from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.client._batches import Batcher
 from dengine_sm.client._servers import Response, Servers
@@ -379,6 +380,7 @@ class Client:
         response = await self._call(request, node_pb.ApplyCommandsResponse, **options)
         return [apply_result(result) for result in response.results]
 
+    @watched_command
     async def execute(
         self, call: application.Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
@@ -404,6 +406,7 @@ class Client:
 
         return Once(key, self._propose, timeout_s=self.servers.timeout_s)
 
+    @watched_call
     async def query(
         self, call: application.Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:

@@ -10,6 +10,7 @@ from dengine_sm._base import tracing
 from dengine_sm._base.deprecation import warn
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.signatures import offered
+from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._loader.capabilities import Capabilities, SupportsReadSets
 from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.node import _timer
@@ -82,6 +83,7 @@ class ProposalMethods:
             "type[dengine_sm.Machine]", self._core.operations(self._core.running()).machine_class()
         )
 
+    @watched_command
     async def execute(
         self, call: application.Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
@@ -101,6 +103,7 @@ class ProposalMethods:
         self._core.operations(self._core.running())
         return Once(key, self.propose, timeout_s=timeout_s)
 
+    @watched_call
     async def query(
         self, call: application.Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:

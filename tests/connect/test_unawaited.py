@@ -11,13 +11,13 @@ import pytest
 from support.applications import program
 from support.polling import until
 
-from dengine_sm import AsyncConnection, connect, connect_async, sandbox
+from dengine_sm import AsyncConnection, NodeBuilder, NodeConfig, connect, connect_async, sandbox
 from dengine_sm._base import unawaited
 from dengine_sm.application._runtime import failure_log
 
 BILLING = """
 import asyncio, inspect
-from dengine_sm import DeployPending, SimpleStateMachine, after_commit, task
+from dengine_sm import Client, DeployPending, SimpleStateMachine, after_commit, task
 from dengine_sm.application import pending_tasks
 
 kept = []
@@ -65,6 +65,7 @@ def attempt(request, tmp_path, monkeypatch, caplog):
     app = program(BILLING.replace("STRICT", str(getattr(request, "param", True))))
     app.billing = connect_async(app.Billing, tmp_path / "billing")
     app.till = connect_async(app.Till, tmp_path / "till")
+    app.node = NodeBuilder(NodeConfig()).state_machine(app.Billing).build()
     app.bound_at_import = app.billing.execute
     blocking = connect(app.Billing, tmp_path / "billing")
 
@@ -97,6 +98,9 @@ def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
         ("def", "billing.once('key').execute(Billing.record, 'secret')"),
         ("def", "bound_at_import(Billing.record, 'secret')"),
         ("def", "till.execute(b'secret')"),
+        ("def", "node.execute(Billing.record, 'secret')"),
+        ("def", "node.once('key').execute(Billing.record, 'secret')"),
+        ("def", "Client('unix:never-reached').execute(Billing.record, 'secret')"),
         ("async def", RECORD),
         ("async def", f"return {RECORD}"),
         ("async def", f"payment = {RECORD}; await asyncio.sleep(0); payment['number']"),
