@@ -8,7 +8,7 @@ from __future__ import annotations
 import decimal
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 
 SERVICE_CONTEXT: ContextVar[decimal.Context | None] = ContextVar("service decimals", default=None)
 """`connect` sets it in its background thread; otherwise a node sets it for its own tasks."""
@@ -16,7 +16,9 @@ SERVICE_CONTEXT: ContextVar[decimal.Context | None] = ContextVar("service decima
 
 def service_context() -> decimal.Context:
     """Return a copy of the service's context; outside a node, of the present one."""
-    return (SERVICE_CONTEXT.get() or decimal.getcontext()).copy()
+    # `getcontext` creates a missing context. The node's tasks would then share that one with the
+    # program, whose later changes would reach the `apply_chunk` of a custom machine.
+    return (SERVICE_CONTEXT.get() or copy_context().run(decimal.getcontext)).copy()
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import decimal
 from contextlib import suppress
+from contextvars import copy_context
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.service_decimals import service_context
@@ -38,7 +39,7 @@ def check_decimal_context(machine: object) -> None:
         with suppress(DEngineError):  # the machine has failed, which the node reports
             machine.runner.thread.begin(compare, lambda _: None)
     else:
-        compare()
+        copy_context().run(compare)  # see `service_context`
 
 
 def _settings(context: decimal.Context) -> set[str]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import decimal
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from datetime import timedelta
 
 import pytest
+from support import wallets
 from support.applications import node_of, program
 from support.polling import until, until_result
 from support.shared_nodes import Cluster
@@ -169,3 +172,17 @@ def test_a_custom_machine_keeps_its_context_and_gets_one_warning(app, tmp_path, 
         "Till applies commands in another decimal context than the program's: it has prec=28, "
         "and the program has prec=3."
     )
+
+
+def test_a_start_does_not_share_the_programs_context_with_twenty_methods(tmp_path):
+    async def main():
+        async with wallets.node_of(machine, tmp_path) as node:
+            decimal.getcontext().prec = 3
+            await node.propose(b"1")
+
+    seen = []
+    machine = wallets.wallet(1, accepts=lambda *_: seen.append(decimal.getcontext().prec))
+
+    Context().run(asyncio.run, main())  # as in a program that has not used `decimal` yet
+
+    assert seen[-1] == decimal.DefaultContext.prec
