@@ -288,7 +288,13 @@ class _Staged(PublishedSnapshot):
 
 def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> str:
     """Sync a written snapshot and add its metadata; return its name in a store."""
-    refuse_reserved_names(directory)
+    try:
+        refuse_reserved_names(directory)
+    except SnapshotError as exc:
+        # With a session table, 0.7.0 overwrote it, and a machine that never reads it worked.
+        if not sessions or exc.path != directory / _METADATA:
+            raise
+        logger.warning("%s. Until then, the node overwrites that file", exc)
     for path in directory.iterdir():
         sync_path(path)
     last = metadata.last_included

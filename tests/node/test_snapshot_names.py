@@ -85,7 +85,6 @@ def test_a_snapshot_may_have_more_files_than_a_process_can_open(tmp_path):
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("SNAPSHOT", "a file named 'SNAPSHOT' into its snapshot; the node needs that name"),
         ("SNAPSHOT.tmp", "a file named 'SNAPSHOT.tmp' into its snapshot"),
         ("\udcff", r"has a file named b'\\xff', expected a name in UTF-8"),
     ],
@@ -96,6 +95,19 @@ def test_a_name_that_cannot_be_kept_is_refused_also_with_sessions(tmp_path, name
 
     with pytest.raises(SnapshotError, match=message):
         store.publish(written, SnapshotMetadata(LogId(1, 1), checksum_of(written), ""), b"sessions")
+
+
+def test_a_file_named_like_the_metadata_is_overwritten_only_with_sessions(tmp_path, caplog):
+    (store := SnapshotStore(tmp_path)).open()
+    ((written := store.new_directory("taken")) / "SNAPSHOT").write_text("never read")
+    metadata = SnapshotMetadata(LogId(1, 1), checksum_of(written), "")
+    message = "a file named 'SNAPSHOT' into its snapshot; the node needs that name"
+
+    with pytest.raises(SnapshotError, match=message):
+        store.publish(written, metadata)
+    store.publish(written, metadata, b"sessions").verify()
+
+    assert message in caplog.text
 
 
 def test_a_machine_may_copy_the_metadata_of_an_earlier_snapshot(tmp_path):
