@@ -100,12 +100,12 @@ class Guide:
     def code(self, word):
         return re.search(rf"`([^`\n]*{re.escape(word)}[^`\n]*)`", self.text)[1]
 
-    def run(self, start):
+    def run(self, start, code=0):
         """Run a line; one of `dengine-sm` in this process, which saves the imports."""
         if not (line := self.line(start)).startswith("dengine-sm"):
             return subprocess.check_output(["sh", "-c", line], text=True)
         line = re.sub(r'"\$(\w+)"', lambda one: shlex.quote(os.environ[one[1]]), line)
-        return cli(*shlex.split(line)[1:]).stdout
+        return cli(*shlex.split(line)[1:], code=code).stdout
 
 
 def edited(text, old, new):
@@ -270,9 +270,13 @@ def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa:
         with service.ordering(lambda _: service.ask("/pay")):
             service.wait_for_orders()
             guide.run("backup")
+            release("wallet", edited(first, "+= int(command)", "+= 2 * int(command)"))
+            replay = "verify --target '$DATABASE_URL'"
+            until(lambda: "differently" in guide.run(replay, None), interval_s=0.2)
             for service.step, code, booted in ("deploy", second, 4), ("rollback", third, 6):
                 release("wallet", code)
-                guide.run("verify")
+                guide.run("verify --target monday")
+                guide.run(replay, 7)
                 guide.run("kill")
                 service.wait_for_workers(booted)
                 service.wait_for_orders()
