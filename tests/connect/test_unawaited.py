@@ -17,7 +17,8 @@ from dengine_sm.application._runtime import failure_log
 
 BILLING = """
 import asyncio, inspect
-from dengine_sm import Client, DeployPending, SimpleStateMachine, after_commit, task
+from dengine_sm.client import Client
+from dengine_sm import DeployPending, SimpleStateMachine, after_commit, task
 from dengine_sm.application import pending_tasks
 
 kept = []
