@@ -100,7 +100,7 @@ def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
         ("def", "bound_at_import(Billing.record, 'secret')"),
         ("def", "till.execute(b'secret')"),
         ("def", "node.execute(Billing.record, 'secret')"),
-        ("def", "node.once('key').execute(Billing.record, 'secret')"),
+        ("def", "Client('unix:never-reached').once('key').execute(Billing.record, 'secret')"),
         ("def", "Client('unix:never-reached').execute(Billing.record, 'secret')"),
         ("async def", RECORD),
         ("async def", f"return {RECORD}"),
