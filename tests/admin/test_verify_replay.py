@@ -16,6 +16,7 @@ from support.tills import Dearer, Mistyped, Picky, Raised, Till, WithReset
 from support.wallets import node_of, wallet
 
 from dengine_sm import Rejected, connect
+from dengine_sm.log import _answer_exchange
 from dengine_sm.node._replayed_answers import ANSWERS
 
 pytestmark = pytest.mark.usefixtures("prompt_departures")
@@ -115,6 +116,14 @@ def test_since_skips_an_earlier_incident(where):
     assert replay(Dearer, where, "--since", when)["compared"] == 2
     assert replay(Till, where, "--since", edited_at + 1, code=1)["difference"]
     assert "no command" in replay(Dearer, where, "--since", last + 1, code=NOT_COMPARED)["problem"]
+
+
+@pytest.mark.slow
+def test_since_leaves_out_a_checksum_that_begins_before_it(url, monkeypatch):
+    monkeypatch.setattr(_answer_exchange, "_TELL_S", 1e6)  # only the stop tells the answers
+    last = run(Till, url, b"-30", b"1", b"1")
+
+    assert replay(Picky, url, "--since", last - 1, code=NOT_COMPARED)["replayed"] == 2
 
 
 def test_a_raised_version_compares_only_its_own_commands(where):

@@ -1,27 +1,22 @@
 """What a process logs when `apply` raises, and that the remedy in it works."""
 
-import asyncio
 import logging
 import re
 import shlex
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from connect.test_urls import url as url
 from support.cli import cli
 from support.departures import prompt_departures  # noqa: F401 - a fixture
-from support.polling import until
 from support.sums import Brittle
 from support.tills import Mistyped, Till
 from support.wallets import node_of, wallet
 
 from dengine_sm import ClientError, DEngineError, ProposalOutcomeUnknown, Rejected, connect
-from dengine_sm.log._answer_exchange import AnswerExchange
-from dengine_sm.node import _remedy
 
 
 def stop_with(command, where, earlier=1, **options):
@@ -145,28 +140,6 @@ def test_no_lines_are_printed_for_a_command_that_was_answered(where, tmp_path, m
 
     with pytest.raises(DEngineError):
         connect(type("Till", (Mistyped,), {"load": load}), where).serve()
-
-    assert ("answered this command before" in caplog.text, printed_lines(caplog.text)) == (True, [])
-
-
-@pytest.mark.slow
-def test_a_host_finds_the_later_answer_of_one_with_other_code(url, tmp_path, monkeypatch, caplog):
-    def serve(host, machine):
-        monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / host))
-        return stack.enter_context(connect(machine, url).serve())
-
-    async def once_told(exchange, index, _):
-        await asyncio.to_thread(old.close)  # in place of the wait; it tells its answers
-        return await is_answered(exchange, index, 0)
-
-    is_answered = AnswerExchange.is_answered
-    monkeypatch.setattr(AnswerExchange, "is_answered", once_told)
-    monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
-    with ExitStack() as stack:
-        old, _ = serve("old", Till), serve("new", Mistyped)
-        old.execute(b"101")
-        old.execute(b"5")
-        until(lambda: "fix the code" in caplog.text)
 
     assert ("answered this command before" in caplog.text, printed_lines(caplog.text)) == (True, [])
 

@@ -3,12 +3,13 @@
 import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing
+from unittest.mock import Mock
 
 import pytest
 from conformance.stores import Unsynced
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until_async
-from support.tills import Dearer, Picky, Raised, Till, WithReset
+from support.tills import Dearer, Mistyped, Picky, Raised, Till, WithReset
 from support.wallets import crash, node_of
 
 from dengine_sm import ProposalOutcomeUnknown
@@ -19,6 +20,7 @@ from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._records import answers_in, pack_answers
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Place, Record, StoreFullError, StoreUnavailableError
+from dengine_sm.node import _remedy
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.server._monitoring import Monitoring
@@ -182,6 +184,37 @@ async def test_a_replay_from_a_snapshot_compares_the_commands_just_after_it(host
     await crash(old)
 
     assert "index 2 " in (await hosts.start("new", Dearer)).status().divergence
+
+
+def advises_going_back(caplog):
+    return ("answered this command before" in caplog.text, "self.entry" in caplog.text)
+
+
+async def test_a_replay_that_raises_finds_the_answer_that_it_has_read_ahead(hosts, caplog):
+    old = await hosts.start("old")
+    await old.propose_many([b"101", b"5"])
+    await exchange(old)
+    await crash(old)
+
+    with pytest.raises(AttributeError):
+        await hosts.start("new", Mistyped)
+
+    assert advises_going_back(caplog) == (True, False)
+
+
+async def test_a_host_that_raises_waits_for_the_answer_of_a_live_one(hosts, caplog, monkeypatch):
+    async def tell_meanwhile(seconds):
+        await (exchange(old) if seconds == _remedy._TOLD_S else asyncio.sleep(seconds))
+
+    old, new = await hosts.start("old"), await hosts.start("new", Mistyped)
+    monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
+    monkeypatch.setattr(_answer_exchange, "asyncio", Mock(wraps=asyncio, sleep=tell_meanwhile))
+
+    await old.propose_many([b"101", b"5"])
+    with pytest.raises(AttributeError):
+        await new.wait_stopped()
+
+    assert advises_going_back(caplog) == (True, False)
 
 
 async def test_a_client_compares_but_tells_nothing(hosts):
