@@ -43,7 +43,7 @@ class TaskCalls:
         self._has_ended = False
         self._lock = threading.RLock()
 
-    def has_waiting_command(self) -> bool:
+    def _has_waiting_command(self) -> bool:
         """Tell whether a command may yet be either awaited or dropped."""
         return any(one.is_command for one in self.waiting.copy().values())
 
@@ -53,7 +53,7 @@ class TaskCalls:
         A command that outlasts this is in use: an event loop, for example, has yet to begin it.
         """
         end_s = time.monotonic() + _BEGIN_S
-        while self.has_waiting_command():
+        while self._has_waiting_command():
             if time.monotonic() > end_s:
                 gc.collect()
                 return

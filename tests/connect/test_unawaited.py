@@ -92,10 +92,9 @@ def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
         ("def", f"payment = {RECORD}"),
         ("def", f"return [{RECORD}]"),
         ("def", f"cycle = [{RECORD}]; cycle.append(cycle)"),
-        ("def", f"{RECORD}; raise OSError"),
-        ("def", f"{RECORD}; raise DeployPending('later')"),
+        ("def", f"{RECORD} + 1"),
         ("def", f"payment = {RECORD}; payment.number"),
-        ("def", f"raise ValueError({RECORD})"),
+        ("def", f"raise TypeError({RECORD})"),
         ("def", "billing.once('key').execute(Billing.record, 'secret')"),
         ("def", "bound_at_import(Billing.record, 'secret')"),
         ("def", "till.execute(b'secret')"),
@@ -131,8 +130,8 @@ def test_any_other_dropped_call_is_only_logged(attempt, call, name):
     assert (payments, tasks) == (0, [])
     assert error.startswith("the task charge ")
     assert error.endswith(
-        f"has dropped a call: it did not await {name}, so that call never ran; make the task "
-        "async def, and await the call"
+        f"has dropped a call: it did not await {name}, so that call never ran; await it, in a "
+        "task that is async def"
     )
 
 
@@ -171,6 +170,7 @@ def test_a_command_may_begin_after_its_task_has_ended(attempt, end, tasks):
     "body",
     [
         f"later = {RECORD}; raise DeployPending('an earlier call has failed')",
+        f"for step in [OSError(), {RECORD}]: raise step",
         "(loop := asyncio.new_event_loop()).close()\n"
         f"asyncio.run_coroutine_threadsafe({RECORD}, loop)",
     ],

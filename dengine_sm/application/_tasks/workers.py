@@ -46,15 +46,12 @@ from dengine_sm.application._types.copies import NewerDataError
 from dengine_sm.application._types.passed_on import origins_for_task
 from dengine_sm.application._types.record_origins import TASK_ORIGINS, arguments_in
 from dengine_sm.application.failures import DeployPending
-from dengine_sm.errors import DEngineError
 
 _Job: TypeAlias = tuple[Any, list[Any], Carrier]
 
 AT_ONCE = 16
 _ERROR_CHARACTERS = 500
-_DROPPED = (
-    "it did not await %s, so that call never ran; make the task async def, and await the call"
-)
+_DROPPED = "it did not await %s, so that call never ran; await it, in a task that is async def"
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -228,7 +225,7 @@ class Attempts:
                     self._call(key, running, stored)
             except BaseException as exc:
                 error = exc
-            if self._is_strict and calls.waiting and _may_hide_drop(error, calls):
+            if self._is_strict and calls.waiting and _may_have_forgotten(error):
                 running.timeout_s = float("inf")  # the function has ended in time
                 # An exception keeps the task's variables, and so the calls in them.
                 error = None if error is None else _CopiedError(error)
@@ -330,7 +327,7 @@ class Attempts:
     def _judge_drops(self, running: _Running, error: BaseException | None) -> BaseException | None:
         """Log the calls that an attempt has dropped; return the error with which it ends."""
         for call in dict.fromkeys(running.calls.end()):
-            if self._is_strict and call.is_command and not isinstance(error, PermanentError):
+            if self._is_strict and call.is_command and _may_have_forgotten(error):
                 cause, error = error, PermanentError(_DROPPED % call.text)
                 error.__cause__ = cause
             else:
@@ -363,15 +360,12 @@ def report_parked(stored: list[Any]) -> None:
     )
 
 
-def _may_hide_drop(error: BaseException | None, calls: TaskCalls) -> bool:
-    """Tell whether to find out if the waiting commands of an attempt that has ended are dropped.
+def _may_have_forgotten(error: BaseException | None) -> bool:
+    """Tell whether an attempt has returned, or may have taken a coroutine for a call's result.
 
-    A correct task also leaves a command behind if an earlier call fails, or if the event loop for
-    it has closed at a shutdown. Such a task is retried as usual.
+    After any other error, a correct task also leaves the calls behind that it has not reached.
     """
-    is_shutdown = type(error) is RuntimeError and error.args == ("Event loop is closed",)
-    has_verdict = isinstance(error, DEngineError | NewerDataError | PermanentError)
-    return calls.has_waiting_command() and not (is_shutdown or has_verdict)
+    return isinstance(error, TypeError | AttributeError | _CopiedError | None)
 
 
 def _text(error: BaseException) -> str:

@@ -209,6 +209,7 @@ class AsyncConnection(_Base[M], AsyncBase):
 
     If a task drops a call without awaiting it, the node logs an error. If that call is a command,
     the task of a strict machine also fails as by `PermanentError`: a retry would repeat its work.
+    A task that raises another error than `TypeError` or `AttributeError` is retried as usual.
     """
 
     @watched_call
