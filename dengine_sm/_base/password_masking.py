@@ -112,7 +112,7 @@ _URL_SECRETS = r"://(?:[^:@/]*:)?(.+)@|(?i:password|passwd|secret|token|key)=([^
 
 def shown_location(text: str) -> str:
     """Return a path, a URL or addresses for a message; of one with a secret, only the start."""
-    if inputs.scheme(text) and not re.search("[@?=]", text):
+    if inputs.scheme(text) and not re.search("[@?=]|%40", text):
         return text
     if found := re.match(r"[\w+.:-]+://", text):
         return f"{found[0]}..."

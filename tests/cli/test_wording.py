@@ -98,6 +98,7 @@ def test_backends_says_that_a_state_is_rebuilt_and_keeps_its_json():
         ("s3://key:hunter2@bucket/shop", False),
         ("s3://bucket/shop?sig=hunter2", False),
         ("host=db password=hunter2", False),
+        ("postgresql://shop:hunter2%40127.0.0.1/shop", False),
     ],
 )
 def test_config_show_hides_only_a_place_that_may_have_a_secret(place, is_shown, tmp_path):
