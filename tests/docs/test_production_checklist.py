@@ -206,6 +206,7 @@ def test_the_web_service(tmp_path, monkeypatch):
             assert service.ask("/receipts/1") is True
             assert service.ask("/commands/crash", True) is None
             assert re.search(r"(?s)crash has crashed\nTraceback.*KeyError: -1", service.output)
+            until(lambda: "a request has crashed\nTraceback" in service.output)
 
             # The timer and its task run, and the disk dies before the next upload.
             service.step = "restore"
