@@ -108,7 +108,7 @@ async def test_a_strict_machine_refuses_a_doubt_and_changes_nothing(code, tmp_pa
             await node.execute(cls.go)
 
         assert await node.query(cls.sizes) == (2, 1)
-    assert caplog.text == ""
+    assert caplog.messages == ["the command go has crashed"]
 
 
 @pytest.mark.parametrize(

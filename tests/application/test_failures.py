@@ -89,7 +89,9 @@ class Odd(Machine):
         return self.names
 
 
-async def test_a_command_that_raises_anything_fails_alone(tmp_path: Path) -> None:
+async def test_a_command_that_raises_anything_fails_alone(tmp_path: Path, caplog) -> None:
+    # xdist cannot send a captured log that has a lone surrogate.
+    caplog.set_level("CRITICAL", "dengine_sm.application")
     numbers = [0, *range(1, 4 + len(ERRORS)), 0]
     async with node_of(Odd, tmp_path) as node:
         calls = [node.execute(Odd.fail, number) for number in numbers]

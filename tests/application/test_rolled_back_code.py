@@ -136,7 +136,7 @@ async def test_a_record_that_may_be_a_copy_is_a_doubt(tmp_path, caplog, code, te
         else:
             await sent
 
-    assert (text in caplog.text) != is_strict
+    assert (text in str(caplog.messages)) != is_strict
     if is_strict:
         assert await run(new, tmp_path, show=CREDITS) == "{1: 100, 2: 200}"
 

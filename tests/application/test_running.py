@@ -55,7 +55,7 @@ async def test_a_backend_refuses_the_data_of_an_application(tmp_path: Path) -> N
     restore(io.BytesIO(backup), tmp_path / "restored")
 
     for directory in (tmp_path / "first", tmp_path / "restored"):
-        with pytest.raises(ConfigError, match="expected the backend or --machine"):
+        with pytest.raises(ConfigError, match="expected the class, backend or --machine"):
             await NodeBuilder(builder(Inventory, directory).build().config).build().start()
         async with builder(Inventory, directory).build() as node:
             assert await node.query(Inventory.free, "chair") == 1
