@@ -1,8 +1,8 @@
 """Decides whether a node should get traffic, for `/readyz`, the metrics and every status.
 
 A node is ready if its log answers, and it applies all that is committed within a second. It also
-stays ready during a slow command or `save`, if it took up the command at hand within two seconds of
-its commit, and had reached the log ever since that commit.
+stays ready for a minute of a slow command or `save`, if it took up the command at hand within two
+seconds of its commit, and had reached the log ever since that commit.
 
 A machine that has its own `apply_chunk` does not show its commands, so its chunk counts as one.
 """
@@ -23,6 +23,8 @@ PROBE_S = 0.9
 """Kubernetes waits a second for a probe."""
 _ON_TIME_S = 2.0
 """A node that takes up a command later than this after its commit is catching up."""
+_LONGEST_S = 60.0
+"""After this time, calls no longer only wait but time out, and the command may hang for good."""
 _POLL_S = 0.1
 
 
@@ -41,7 +43,8 @@ def _why_outdated(core: NodeCore) -> str | None:
 def seems_ready(core: NodeCore) -> bool:
     """Give the verdict of `why_not_ready` as far as it is known without asking the log."""
     chunk = core.applier.chunk
-    if chunk and chunk.delay_s > _ON_TIME_S and time.perf_counter() > chunk.began_s + PROBE_S:
+    limit_s = PROBE_S if chunk and chunk.delay_s > _ON_TIME_S else _LONGEST_S
+    if chunk and time.perf_counter() > chunk.began_s + limit_s:
         return False
     return not (
         _is_refusing(core) or core.outage or core.manager.is_rebuilding or _why_outdated(core)
@@ -55,6 +58,8 @@ def _is_refusing(core: NodeCore) -> bool:
 def _is_busy_on_time(core: NodeCore) -> bool:
     """Tell whether calls only wait for work that the node began when it had caught up."""
     if (chunk := core.applier.chunk) is None or core.manager.is_rebuilding or _is_refusing(core):
+        return False
+    if time.perf_counter() > chunk.began_s + _LONGEST_S:
         return False
     # A chunk that still waits for the machine's thread, as during a `save`, has begun no command.
     earlier_commands_s = max(0.0, command_began_s(core.manager.target()) - chunk.began_s)

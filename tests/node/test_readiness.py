@@ -94,6 +94,7 @@ async def start(tmp_path, monkeypatch):
             await host.node.start()
         return hosts[0].node, hosts[1]
 
+    monkeypatch.setattr(_readiness, "_LONGEST_S", ON_TIME_S)
     for name, value in {"PROBE_S": 60, "_POLL_S": 0.01, "_ON_TIME_S": ON_TIME_S}.items():
         monkeypatch.setattr(_readiness, name, value)
     async with AsyncExitStack() as stack:
@@ -125,6 +126,17 @@ async def test_ready_during_a_slow_command_but_not_in_a_late_one(start, has_four
 
     slow.release()
     assert await slow.is_ready()
+
+
+async def test_not_ready_once_a_command_seems_to_hang(start, monkeypatch):
+    writer, slow = await start()
+    slow.hold(b"1")
+    await writer.propose(b"1")
+    await slow.reach(b"1")
+
+    monkeypatch.setattr(_readiness, "_LONGEST_S", 0)
+
+    assert (await slow.problem(), slow.node.status().ready) == (CATCHING_UP, False)
 
 
 async def test_ready_while_commands_wait_for_a_slow_save(start):
