@@ -34,6 +34,7 @@ from dengine_sm.files import make_directory, storage_errors
 from dengine_sm.log._answer_comparison import (
     NO_COMMAND,
     NO_VALUE,
+    REJECTED,
     AnswerComparison,
     Told,
     checksums_of,
@@ -43,6 +44,8 @@ from dengine_sm.node._replayed_answers import ANSWERS, StoredNotes, is_same_answ
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._versions import Versions, parts
 from dengine_sm.snapshots import PublishedSnapshot, sessions_in
+
+_NOTHING, _REJECTION, _VALUE = range(3)
 
 
 @attrs.define
@@ -54,6 +57,8 @@ class Replayed:
     """The commands that the code has accepted without an answer, which shows no changed rule."""
     compared: int = 0
     """The others, if their answer is recorded."""
+    has_compared_value: bool = False
+    """Whether one of those was accepted. Equal rejections alone do not show that rules agree."""
     difference: Told | None = None
     """The first one. Its `node` is empty for the notes of a directory."""
     next_snapshot: int = 0
@@ -118,8 +123,8 @@ class _Replay:
         self._comparison = AnswerComparison(not self._may_omit, self._note_range)
         self._skipped_to = 0
         """The last entry before `since`."""
-        self._is_compared = bytearray()
-        """A flag for each entry after those; several hosts may have told of the same command."""
+        self._compared = bytearray()
+        """The `_kind_of` each compared entry after those; several hosts may have told of one."""
 
     def run(self, scratch: Path, report: Callable[[int], object]) -> Replayed:
         found, starts = self._found, self._history.starts()
@@ -146,7 +151,8 @@ class _Replay:
                     found.failure = f"{summary}: {one_line(exc)}"
                     break
                 report(sum(map(len, stored.payloads)))
-        found.compared = self._is_compared.count(1)
+        found.compared = len(self._compared) - self._compared.count(_NOTHING)
+        found.has_compared_value = _VALUE in self._compared
         if (told := found.difference) is not None:
             found.next_snapshot = next((one.index for one in starts if one.index >= told.last), 0)
         return found
@@ -197,14 +203,14 @@ class _Replay:
             if index < (since.index or 0) or times[0] < (since.time_ms or 0):
                 self._skipped_to = index
                 continue
-            self._is_compared.append(0)
+            self._compared.append(_NOTHING)
             if not command:
                 continue
             found.replayed += 1
             found.without_value += answer == NO_VALUE or (self._may_omit and self._notes is None)
             noted = self._notes.answer_to(index, times, command) if self._notes and is_own else None
             if noted is not None:
-                self._is_compared[-1] = NO_VALUE not in (answer, noted)
+                self._compared[-1] = min(_kind_of(answer), _kind_of(noted))
                 if not is_same_answer(answer, noted, self._may_omit):
                     found.difference = found.difference or Told(index, index, noted, True, "")
         if is_own and self._notes is None:
@@ -215,9 +221,14 @@ class _Replay:
             return
         answers = self._comparison.checksums(told.first, told.last)
         for at, answer in enumerate(answers, told.first - self._skipped_to - 1):
-            self._is_compared[at] = answer not in (NO_VALUE, NO_COMMAND)
+            self._compared[at] = _kind_of(answer)
         if not is_equal:
             self._found.difference = min(self._found.difference or told, told)
+
+
+def _kind_of(checksum: int) -> int:
+    """Return what the checksum of an answer compares."""
+    return {NO_COMMAND: _NOTHING, NO_VALUE: _NOTHING, REJECTED: _REJECTION}.get(checksum, _VALUE)
 
 
 @contextmanager

@@ -32,8 +32,8 @@ def verify_replay(
     code, problem, told = _exit_codes.OK, "", found.difference
     if told or found.failure:
         code, problem = _exit_codes.NEGATIVE, "\n".join(filter(None, _failures(found)))
-    elif not found.compared:
-        code, problem = _exit_codes.NOT_COMPARED, f"nothing was compared: {_why_none(found, since)}"
+    elif not found.compared or (found.without_value and not found.has_compared_value):
+        code, problem = _exit_codes.NOT_COMPARED, _why_nothing(found, since)
     facts = {
         "path": str(data),
         "replayed": found.replayed,
@@ -47,7 +47,8 @@ def verify_replay(
     text = f"{source.name!r} has replayed {commands}, and compared the answers of {found.compared}"
     if found.without_value:
         text += f"; {found.without_value} return no answer"
-    print_result(as_json, facts, f"{text}\n{problem or 'they are the same as the recorded ones'}")
+    text += f"\n{problem or 'they are the same as the recorded ones'}"
+    print_result(as_json, facts, problem if found.failure else text)  # the counts end before it
     if code:
         raise click.exceptions.Exit(code)
 
@@ -68,7 +69,11 @@ def _failures(found: Replayed) -> list[str]:
     ]
 
 
-def _why_none(found: Replayed, since: Moment | None) -> str:
+def _why_nothing(found: Replayed, since: Moment | None) -> str:
+    return f"nothing {'but rejections ' * bool(found.compared)}was compared: {_cause(found, since)}"
+
+
+def _cause(found: Replayed, since: Moment | None) -> str:
     if found.other_version:
         return (
             f"the commands are those of {found.other_version!r}, and another version may answer "
@@ -77,7 +82,7 @@ def _why_none(found: Replayed, since: Moment | None) -> str:
     if not found.replayed:
         where = f"from {since} on" if since else "after its oldest snapshot of this version"
         return f"the log retains no command {where}"
-    if found.without_value == found.replayed:
+    if found.without_value + found.compared == found.replayed:
         return "apply returns no answers; let it return what the command has changed"
     return (
         "no answer to these commands is recorded. A shared log has none from releases before "

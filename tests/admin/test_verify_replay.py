@@ -139,7 +139,7 @@ def test_a_raised_version_compares_only_its_own_commands(where):
 
 
 def test_commands_without_an_answer_do_not_count_but_their_rejection_is_found(where):
-    run(Silent, where, b"100", b"-30")
+    run(Silent, where, b"100", b"-30", b"refuse")
 
     assert "returns no answers" in replay(Silent, where, code=NOT_COMPARED)["problem"]
     assert replay(SilentAndPicky, where, code=1)["difference"]
