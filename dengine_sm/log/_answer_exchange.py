@@ -20,11 +20,12 @@ from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
-from dengine_sm.log._records import answers_in, pack_answers, pack_erased
+from dengine_sm.log._records import pack_answers, pack_erased, pack_raised
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
 from dengine_sm.log.store import Place, StoreFullError
 
 _TELL_S = 1.0
+_POLL_S = 0.25
 _STALE_S = 2.5
 """A host that was frozen or cut off for longer is not live, so a purge has not waited for it."""
 _ALARM = (
@@ -130,28 +131,28 @@ class AnswerExchange:
         self.has_heard_erased = False
         await self._follower.tell(pack_erased(self._client.metadata.node, index))
 
-    async def is_answered(self, index: int, wait_s: float) -> bool:
-        """Tell whether a host has got past an entry at which this node has stopped reading.
+    async def tell_raised(self, index: int) -> None:
+        """Tell the other nodes that this one stops at an entry, so that they need not wait."""
+        if self._follower.decoder.raised_at.get(node := self._client.metadata.node) != index:
+            await self._appender.offer(pack_raised(node, index))
 
-        Args:
-            index: of the entry.
-            wait_s: how long other live hosts get to tell of it; they may be applying it now.
+    async def is_answered(self, index: int) -> bool:
+        """Tell whether a host has got past the entry at which this node has stopped applying.
 
-        Raises:
-            DEngineError: that is not known.
+        It waits until every other live node has raised there too, or is gone. One that lags, or
+        has a release that tells no answers, may acknowledge the command; so limit the time.
         """
         client, decoder = self._client, self._follower.decoder
-        if decoder.answered_to >= index:
-            return True
-        if {one.name for one in await client.members()} - {client.metadata.node}:
-            await asyncio.sleep(wait_s)
-        if any(one.position.index >= index for one in await client.manifest.published()):
-            return True
-        place = Place(decoder.position.sequence)
-        tail = await client.tail(place)
-        while place.position < tail:
-            for record in await client.retry.call("read the log", partial(client.read, place)):
-                if any(one.last >= index for one in answers_in(record)):
-                    return True
-                place = Place(*record[:2])
-        return False
+        while decoder.answered_to < index:
+            # The members come first: a host tells its answers before it leaves.
+            others = {one.name for one in await client.members()} - {client.metadata.node}
+            if any(one.position.index >= index for one in await client.manifest.published()):
+                return True
+            tail = await client.tail(Place(decoder.position.sequence))
+            while decoder.position.sequence < tail and decoder.answered_to < index:
+                read = partial(client.read, Place(decoder.position.sequence))
+                decoder.read(await client.retry.call("read the log", read))  # nothing applies them
+            if all(decoder.raised_at.get(one) == index for one in others):
+                break
+            await asyncio.sleep(_POLL_S)
+        return decoder.answered_to >= index

@@ -17,6 +17,7 @@
               CBOR [node, "duty", [format, activity]]: what a custom machine's host is doing
               CBOR [node, "answers/1", [[first, last, checksum, has_values], ...]]: how it answered
               CBOR [node, "erased", index]: no host may tell its answers up to there
+              CBOR [node, "raised", index]: its machine has raised there, and has given no answer
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
@@ -80,7 +81,7 @@ _FORMAT, _VERSION = "format", "version"
 _AWAITS, _OFFERS = "awaits", "offers"
 _EXTRA = "extra"
 _DUTY = "duty"
-_ANSWERS, _ERASED = "answers/1", "erased"
+_ANSWERS, _ERASED, _RAISED = "answers/1", "erased", "raised"
 _HEADER = "header"
 _MARK_BYTES = 8
 _MARKS_KEPT = 8
@@ -254,17 +255,9 @@ def pack_answers(ranges: Sequence[Told]) -> bytes:
     return encode([ranges[0].node, _ANSWERS, [[*one[:4]] for one in ranges]])
 
 
-def answers_in(record: Record) -> list[Told]:
-    """Return the answers that a record tells; none for any other record."""
-    with suppress(ValueError):
-        match decode(record.data) if record.kind == "state" else None:
-            case [str(node), "answers/1", ranges]:
-                return _told_in(node, ranges)
-    return []
-
-
-def _told_in(node: str, ranges: Sequence[tuple[int, int, int, bool]]) -> list[Told]:
-    return [Told(*one[:4], node) for one in ranges]
+def pack_raised(node: str, index: int) -> bytes:
+    """Return a `state` record of the entry at which a node's machine has raised."""
+    return encode([node, _RAISED, index])
 
 
 def pack_erased(node: str, index: int) -> bytes:
@@ -380,6 +373,8 @@ class RecordDecoder:
         """Is called with each range of answers that a host has told."""
         self.answered_to = self.erased_to = 0
         """The highest index in the records `answers/1`, and in the records `erased`."""
+        self.raised_at: dict[str, int] = {}
+        """By node, the index in its latest record `raised`."""
         self.header_at = 0
         """The position of the latest header that was read."""
         self._first_index = first_index
@@ -522,11 +517,13 @@ class RecordDecoder:
             self.differences[node] = "".join(checksum[2:3])
         elif index == _ANSWERS:
             self._answer_bytes += len(record.data) + _STORED_BYTES
-            for told in _told_in(node, checksum):
+            for told in (Told._make([*one[:4], node]) for one in checksum):
                 self.answered_to = max(self.answered_to, told.last)
                 self.on_answers(told)
         elif index == _ERASED:
             self.erased_to = max(self.erased_to, checksum)
+        elif index == _RAISED:
+            self.raised_at[node] = checksum
         elif index in (_AWAITS, _OFFERS):
             if mark := self.marks.get(checksum):
                 mark.awaited_by.add(node)

@@ -383,9 +383,8 @@ class NodeCore:
             and versions.is_serving
             and not (is_state_kept or self.role.is_copy)
         ):
-            self.last_snapshot = LastSnapshot(
-                self.role, self.log, self.log_abilities.versions, self.applier, self.snapshotter
-            )
+            parts = self.log_abilities.versions, self.applier, self.snapshotter
+            self.last_snapshot = LastSnapshot(self.role, self.log, *parts, self.manager.exchange)
             await self.last_snapshot.note_start()
 
     def _start_background_work(self) -> None:

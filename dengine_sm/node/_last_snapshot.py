@@ -4,13 +4,15 @@ The next code may be edited, and its replay could change what was acknowledged. 
 snapshot, while the other hosts keep answering. It leaves that to processes with its format only in
 these cases:
 
-- Workers with the same code wait for its directory. The last of them decides anew. Not so once the
-  hosts differ: a worker would load the newest snapshot, which may be that of a host that is wrong.
+- Workers with the same code wait for its directory. The last of them decides anew.
 - Its start has replayed commands that no published snapshot covers. Its own code may be the edited
   one, and a withdrawn canary must not make its replay permanent.
 - It is a script, which would otherwise publish the whole state at each run: it is not declared as
   the service, has joined running hosts within the last minute, and would save only its own
   commands.
+
+Once hosts have answered differently, the newest snapshot may be a wrong one. So such a host leaves
+nothing to a worker, which would load that, and the last host to stop always publishes its state.
 """
 
 from __future__ import annotations
@@ -21,8 +23,9 @@ from contextlib import suppress
 import attrs
 
 from dengine_sm.errors import DEngineError
+from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._optional import SupportsVersions
-from dengine_sm.log.contract import CommitLog
+from dengine_sm.log.contract import Batch, CommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._role import Role
 from dengine_sm.node._snapshotter import Snapshotter
@@ -41,6 +44,7 @@ class LastSnapshot:
     _cluster: SupportsVersions | None
     _applier: Applier
     _snapshotter: Snapshotter
+    _answers: AnswerExchange | None = None
     replayed_to: int = 0
     """Up to this index, the state may rest on a replay by other code than has acknowledged it."""
     is_left_to_worker: bool = False
@@ -62,9 +66,17 @@ class LastSnapshot:
         if self._log.is_shared:  # the hosts that have left count on this snapshot
             await self._applier.wait_applied(self._log.last_log_id.index)
         saved_to = await self._snapshotter.index_for_all()
+        differs = self._answers is not None and bool(self._answers.difference)
         if self._applier.applied.index <= saved_to:
-            return
-        workers = [] if getattr(self._log, "divergence", "") else self._role.waiting_workers()
+            if hosts or not differs:
+                return
+            # An index has one snapshot. The proposer accepts nothing by now.
+            (batch := Batch()).add_many([b""]).cancel()
+            await self._log.append(batch)
+            if batch.error is not None:
+                raise batch.error
+            await self._applier.wait_applied(saved_to + 1)
+        workers = [] if differs else self._role.waiting_workers()
         if all([*hosts.values(), *workers]):
             self.is_left_to_worker = bool(workers)
             if workers or await self._is_left_to({*hosts}, saved_to):

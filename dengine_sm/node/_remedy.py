@@ -16,13 +16,13 @@ import attrs
 
 from dengine_sm._base.short_traceback import short_traceback
 from dengine_sm.config import NodeConfig
-from dengine_sm.node._directory import DataDirectory
+from dengine_sm.log.store import StoreFullError
+from dengine_sm.node._directory import DataDirectory, is_only_restored
 from dengine_sm.node._failed_command import FailedCommand
 from dengine_sm.node._machine_manager import MachineManager
 
-_TOLD_S = 2.0
-"""Within this time, a host that has applied a command has told its answer."""
-_SEARCH_S = 3.0
+_SEARCH_S = 5.0
+"""Longer than a node that is gone still counts as a member."""
 _REPORTED: dict[Path | None, FailedCommand] = {}
 """The last report for each data directory; `connect` builds a new node for each attempt."""
 
@@ -49,19 +49,23 @@ class Remedy:
         elif notes.has_note(entry[0]) or entry[0] <= self._directory.reached.index:
             self._log(is_answered=True)
         elif not self._is_shared:
-            self._log(is_answered=False)
+            # A restored log may have been answered elsewhere, and no backup has the notes.
+            self._log(is_answered=None if is_only_restored(self._directory.path) else False)
         elif not may_wait or self._manager.exchange is None:
             self._log(is_answered=None)
 
     async def report_after_search(self) -> None:
         """Look for another host's answer in the log, which is still open, and finish `report`."""
         entry, exchange, is_answered = self._failed.entry, self._manager.exchange, None
-        if entry is None or exchange is None or not self._is_news():
+        if entry is None or exchange is None:
             return
         try:
             with suppress(Exception):  # also a bug of the store, which must not prevent the stop
-                async with asyncio.timeout(_TOLD_S + _SEARCH_S):
-                    is_answered = await exchange.is_answered(entry[0], _TOLD_S)
+                async with asyncio.timeout(_SEARCH_S):
+                    with suppress(StoreFullError):
+                        await exchange.tell_raised(entry[0])
+                    if self._is_news():
+                        is_answered = await exchange.is_answered(entry[0])
         finally:
             self._log(is_answered)
 
@@ -125,8 +129,8 @@ class Remedy:
         if (entry := self._failed.entry) is None or is_answered is None:
             return ""
         return (
-            "No answer to this command is recorded. If no host has ever answered it, you can "
-            "instead reject only this entry, with these lines at the top of apply:\n"
+            "If this command has never been answered, as when it was new and has failed on every "
+            "host, you can instead reject only this entry, with these lines at the top of apply:\n"
             f"    if (self.entry.index, self.entry.time_ms) == {entry}:\n"
             '        raise Rejected("this command has stopped the service")\n'
             "They can go once neither the retained history nor a backup that you may restore has "

@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 from connect.test_urls import url as url
-from support.cli import cli
+from support.cli import cli, cli_async
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.sums import Brittle
 from support.tills import Mistyped, Till
 from support.wallets import node_of, wallet
 
 from dengine_sm import ClientError, DEngineError, ProposalOutcomeUnknown, Rejected, connect
+from dengine_sm.node import _remedy
 
 
 def stop_with(command, where, earlier=1, **options):
@@ -142,6 +143,26 @@ def test_no_lines_are_printed_for_a_command_that_was_answered(where, tmp_path, m
         connect(type("Till", (Mistyped,), {"load": load}), where).serve()
 
     assert ("answered this command before" in caplog.text, printed_lines(caplog.text)) == (True, [])
+
+
+async def test_no_lines_are_printed_for_a_command_from_before_a_restore(tmp_path, caplog):
+    async with node_of(Till, tmp_path / "data") as node:
+        await node.propose_many([b"101", b"5"])
+        await cli_async("restore", tmp_path / "data", "--until", 2, "--target", tmp_path / "copy")
+
+    for _ in range(2):
+        _remedy._REPORTED.clear()  # as in a new process
+        with pytest.raises(AttributeError):
+            await node_of(Mistyped, tmp_path / "copy").start()
+    assert (caplog.text.count("general check"), printed_lines(caplog.text)) == (2, [])
+
+    async with node_of(Till, tmp_path / "copy") as node:
+        with pytest.raises(ProposalOutcomeUnknown):
+            await node.propose(b"ten")
+    _remedy._REPORTED.clear()
+    with pytest.raises(ValueError, match="ten"):
+        await node.start()
+    assert len(printed_lines(caplog.text)) == 2 * 2
 
 
 class PlainTill:

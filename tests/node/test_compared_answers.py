@@ -3,7 +3,6 @@
 import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing
-from unittest.mock import Mock
 
 import pytest
 from conformance.stores import Unsynced
@@ -14,12 +13,13 @@ from support.wallets import crash, node_of
 
 from dengine_sm import ProposalOutcomeUnknown
 from dengine_sm._admin.purge import purge
+from dengine_sm._base.codec import decode
 from dengine_sm.config import SnapshotSection
 from dengine_sm.log import _answer_exchange
 from dengine_sm.log._answer_comparison import Told
-from dengine_sm.log._records import answers_in, pack_answers
+from dengine_sm.log._records import pack_answers
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.log.store import Place, Record, StoreFullError, StoreUnavailableError
+from dengine_sm.log.store import Place, StoreFullError, StoreUnavailableError
 from dengine_sm.node import _remedy
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import DEFAULT_ROLE, Role
@@ -67,8 +67,9 @@ class Hosts(AsyncExitStack):
 
     def told(self):
         with closing(sqlite3.connect(self.directory / "log.db")) as db:
-            rows = db.execute("SELECT kind, data FROM records ORDER BY position").fetchall()
-        return [one[:2] for row in rows for one in answers_in(Record(0, 0, *row, 0))]
+            rows = db.execute("SELECT data FROM records WHERE kind = 'state' ORDER BY position")
+            records = [decode(data) for (data,) in rows]
+        return [(*one[:2],) for _, kind, told in records if kind == "answers/1" for one in told]
 
 
 @pytest.fixture
@@ -203,18 +204,54 @@ async def test_a_replay_that_raises_finds_the_answer_that_it_has_read_ahead(host
 
 
 async def test_a_host_that_raises_waits_for_the_answer_of_a_live_one(hosts, caplog, monkeypatch):
-    async def tell_meanwhile(seconds):
-        await (exchange(old) if seconds == _remedy._TOLD_S else asyncio.sleep(seconds))
-
     old, new = await hosts.start("old"), await hosts.start("new", Mistyped)
     monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
-    monkeypatch.setattr(_answer_exchange, "asyncio", Mock(wraps=asyncio, sleep=tell_meanwhile))
+
+    await old.propose_many([b"101", b"5"])
+    await until_async(lambda: core_of(old).log._follower.decoder.raised_at)
+    await exchange(old)
+    with pytest.raises(AttributeError):
+        await new.wait_stopped()
+
+    assert advises_going_back(caplog) == (True, False)
+
+
+async def test_no_lines_are_printed_while_a_live_host_is_silent(hosts, caplog, monkeypatch):
+    old, new = await hosts.start("old"), await hosts.start("new", Mistyped)
+    monkeypatch.setattr(_remedy, "_SEARCH_S", 0.3)
 
     await old.propose_many([b"101", b"5"])
     with pytest.raises(AttributeError):
         await new.wait_stopped()
 
-    assert advises_going_back(caplog) == (True, False)
+    assert ("general check" in caplog.text, advises_going_back(caplog)) == (True, (False, False))
+
+
+async def test_hosts_that_all_raise_print_the_lines(hosts, caplog, monkeypatch):
+    nodes = [await hosts.start(name) for name in "ab"]
+    monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
+
+    with pytest.raises(ProposalOutcomeUnknown):
+        await nodes[0].propose(b"ten")
+    await asyncio.gather(*(one.wait_stopped() for one in nodes), return_exceptions=True)
+
+    assert caplog.text.count("self.entry.index") == 2
+
+
+@pytest.mark.slow
+async def test_the_last_host_to_stop_publishes_its_state_after_a_difference(hosts):
+    right, wrong = await hosts.start("right"), await hosts.start("wrong", Dearer)
+    await right.propose(b"100")
+    await exchange(right, wrong)
+    await wrong.stop()
+    await right.propose(b"refuse")
+    async with await hosts.start("backup", role=Role(is_visitor=True)) as tool:
+        assert await tool.query_bytes(b"") == b"90"
+        await core_of(tool).snapshotter.take(is_alone=True)
+
+    await right.stop()
+
+    assert await (await hosts.start("new")).query_bytes(b"") == b"99"
 
 
 async def test_a_client_compares_but_tells_nothing(hosts):
