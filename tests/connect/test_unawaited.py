@@ -94,7 +94,8 @@ def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
         ("def", f"cycle = [{RECORD}]; cycle.append(cycle)"),
         ("def", f"{RECORD} + 1"),
         ("def", f"payment = {RECORD}; payment.number"),
-        ("def", f"raise TypeError({RECORD})"),
+        ("def", f"raise ValueError({RECORD})"),
+        ("def", f"raise ExceptionGroup('tasks', [OSError(), ValueError({RECORD})])"),
         ("def", "billing.once('key').execute(Billing.record, 'secret')"),
         ("def", "bound_at_import(Billing.record, 'secret')"),
         ("def", "till.execute(b'secret')"),
@@ -171,6 +172,7 @@ def test_a_command_may_begin_after_its_task_has_ended(attempt, end, tasks):
     [
         f"later = {RECORD}; raise DeployPending('an earlier call has failed')",
         f"for step in [OSError(), {RECORD}]: raise step",
+        f"for step in [TypeError(), {RECORD}]: raise step",
         "(loop := asyncio.new_event_loop()).close()\n"
         f"asyncio.run_coroutine_threadsafe({RECORD}, loop)",
     ],

@@ -361,11 +361,14 @@ def report_parked(stored: list[Any]) -> None:
 
 
 def _may_have_forgotten(error: BaseException | None) -> bool:
-    """Tell whether an attempt has returned, or may have taken a coroutine for a call's result.
+    """Tell whether an attempt has returned, or has taken a coroutine for a call's result.
 
+    Errors of any class show the latter only in their text, which names the type of the value.
     After any other error, a correct task also leaves the calls behind that it has not reached.
     """
-    return isinstance(error, TypeError | AttributeError | _CopiedError | None)
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_may_have_forgotten, error.exceptions))
+    return isinstance(error, _CopiedError | None) or "coroutine" in _text(error).lower()
 
 
 def _text(error: BaseException) -> str:
