@@ -32,7 +32,7 @@ def verify_replay(
     code, problem, told = _exit_codes.OK, "", found.difference
     if told or found.failure:
         code, problem = _exit_codes.NEGATIVE, "\n".join(filter(None, _failures(found)))
-    elif not found.compared or (found.without_value and not found.has_compared_value):
+    elif not found.compared or (found.compared < found.replayed and not found.has_compared_value):
         code, problem = _exit_codes.NOT_COMPARED, _why_nothing(found, since)
     facts = {
         "path": str(data),

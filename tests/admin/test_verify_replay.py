@@ -162,6 +162,14 @@ def test_a_directory_without_notes_compares_nothing(tmp_path):
     assert not (tmp_path / ANSWERS).exists()
 
 
+def test_a_rejection_does_not_stand_for_commands_without_a_recorded_answer(tmp_path):
+    run(Till, tmp_path, b"100")
+    (tmp_path / ANSWERS).unlink()
+    run(Till, tmp_path, b"refuse")
+
+    assert "but rejections" in replay(Dearer, tmp_path, code=NOT_COMPARED)["problem"]
+
+
 def test_the_notes_of_another_log_are_not_compared(tmp_path):
     run(Till, tmp_path / "a", b"100")
     run(Till, tmp_path / "b", b"200")
