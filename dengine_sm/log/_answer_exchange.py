@@ -20,7 +20,7 @@ from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
-from dengine_sm.log._records import pack_answers, pack_erased, pack_raised
+from dengine_sm.log._records import Activity, pack_answers, pack_erased, pack_raised
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
 from dengine_sm.log.store import Place, StoreFullError
 
@@ -139,10 +139,11 @@ class AnswerExchange:
     async def is_answered(self, index: int) -> bool:
         """Tell whether a host has got past the entry at which this node has stopped applying.
 
-        It waits until every other live node has raised there too, or is gone. One that lags, or
-        has a release that tells no answers, may acknowledge the command; so limit the time.
+        It waits until every other live node has raised there too, or has stopped. A host that lags
+        or falls silent, or one of 0.7.0, may acknowledge the command; so limit the time.
         """
         client, decoder = self._client, self._follower.decoder
+        seen: set[str] = set()
         while decoder.answered_to < index:
             # The members come first: a host tells its answers before it leaves.
             others = {one.name for one in await client.members()} - {client.metadata.node}
@@ -152,7 +153,11 @@ class AnswerExchange:
             while decoder.position.sequence < tail and decoder.answered_to < index:
                 read = partial(client.read, Place(decoder.position.sequence))
                 decoder.read(await client.retry.call("read the log", read))  # nothing applies them
-            if all(decoder.raised_at.get(one) == index for one in others):
+            seen |= others
+            serving = {
+                one for one, duty in decoder.duties.items() if duty.activity != Activity.STOPS
+            }
+            if all(decoder.raised_at.get(one) == index for one in others | (seen & serving)):
                 break
             await asyncio.sleep(_POLL_S)
         return decoder.answered_to >= index

@@ -616,6 +616,7 @@ class NodeCore:
                 await self.last_snapshot.leave()
         except Exception as exc:  # also a bug of the machine, which must not prevent the stop
             logger.warning("the node stops without a snapshot, so a start replays the log: %r", exc)
+            await self.last_snapshot.keep_differing_state()
 
     @property
     def owes_snapshot(self) -> bool:

@@ -17,6 +17,7 @@ nothing to a worker, which would load that, and the last host to stop always pub
 
 from __future__ import annotations
 
+import logging
 import time
 from contextlib import suppress
 
@@ -33,6 +34,13 @@ from dengine_sm.node._snapshotter import Snapshotter
 _ANSWER_S = 3.0
 """How long a stopping node waits for a sign of the hosts that remain, before it saves itself."""
 _SCRIPT_S = 60.0
+_UNPUBLISHED = (
+    "the hosts have answered differently, and this one could not publish its state, so other "
+    "hosts will load another one. If this state is the right one, keep this host's directory, "
+    "start it alone once the log works, and restart it cleanly before you start the others"
+)
+
+logger = logging.getLogger("dengine_sm.node")
 
 
 @attrs.define
@@ -66,9 +74,8 @@ class LastSnapshot:
         if self._log.is_shared:  # the hosts that have left count on this snapshot
             await self._applier.wait_applied(self._log.last_log_id.index)
         saved_to = await self._snapshotter.index_for_all()
-        differs = self._answers is not None and bool(self._answers.difference)
         if self._applier.applied.index <= saved_to:
-            if hosts or not differs:
+            if hosts or not self._differs:
                 return
             # An index has one snapshot. The proposer accepts nothing by now.
             (batch := Batch()).add_many([b""]).cancel()
@@ -76,12 +83,23 @@ class LastSnapshot:
             if batch.error is not None:
                 raise batch.error
             await self._applier.wait_applied(saved_to + 1)
-        workers = [] if differs else self._role.waiting_workers()
+        workers = [] if self._differs else self._role.waiting_workers()
         if all([*hosts.values(), *workers]):
             self.is_left_to_worker = bool(workers)
             if workers or await self._is_left_to({*hosts}, saved_to):
                 return
         await self._snapshotter.take_last()
+
+    @property
+    def _differs(self) -> bool:
+        return self._answers is not None and bool(self._answers.difference)
+
+    async def keep_differing_state(self) -> None:
+        """After `leave` has failed, save on this host a state that no replay would give again."""
+        if self._differs:
+            logger.error(_UNPUBLISHED)
+            with suppress(Exception):  # also a bug of the machine, which must not prevent the stop
+                await self._snapshotter.take_here(is_interim=True)
 
     async def _is_left_to(self, hosts: set[str], saved_to: int) -> bool:
         is_brief = bool(hosts & self._joined) and time.monotonic() < self._began_s + _SCRIPT_S

@@ -129,8 +129,9 @@ class Remedy:
         if (entry := self._failed.entry) is None or is_answered is None:
             return ""
         return (
-            "If this command has never been answered, as when it was new and has failed on every "
-            "host, you can instead reject only this entry, with these lines at the top of apply:\n"
+            "If this command has never been answered, not even by a client with other code or by a "
+            "host just before a crash, you can instead reject only this entry, with these lines at "
+            "the top of apply:\n"
             f"    if (self.entry.index, self.entry.time_ms) == {entry}:\n"
             '        raise Rejected("this command has stopped the service")\n'
             "They can go once neither the retained history nor a backup that you may restore has "

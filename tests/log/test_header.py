@@ -108,7 +108,7 @@ async def snapshot(tmp_path):
         (Books, Tickets, "needs data_name='Books'"),
         (Books, "memory", "runs 'kv'"),
         ("memory", Books, "the data of 'kv'"),
-        (InMemory, Tally, "in readable_formats"),
+        (InMemory, Tally, "add readable_formats = "),
         (InMemory, Unnamed, "runs 'class Unnamed'"),
         (Unnamed, Books, "the data of 'class Unnamed'"),
     ],

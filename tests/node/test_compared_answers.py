@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing
+from unittest.mock import AsyncMock
 
 import pytest
 from conformance.stores import Unsynced
@@ -216,9 +217,17 @@ async def test_a_host_that_raises_waits_for_the_answer_of_a_live_one(hosts, capl
     assert advises_going_back(caplog) == (True, False)
 
 
-async def test_no_lines_are_printed_while_a_live_host_is_silent(hosts, caplog, monkeypatch):
+@pytest.mark.parametrize("vanishes", [False, True])
+async def test_no_lines_are_printed_while_a_host_is_silent(hosts, caplog, monkeypatch, vanishes):
+    async def members():
+        return answers.pop() if answers else []
+
     old, new = await hosts.start("old"), await hosts.start("new", Mistyped)
-    monkeypatch.setattr(_remedy, "_SEARCH_S", 0.3)
+    monkeypatch.setattr(_remedy, "_SEARCH_S", 0.2)
+    monkeypatch.setattr(_answer_exchange, "_POLL_S", 0.01)
+    if vanishes:
+        answers = [await (client := core_of(new).log._client).members()]
+        monkeypatch.setattr(client, "members", members)
 
     await old.propose_many([b"101", b"5"])
     with pytest.raises(AttributeError):
@@ -252,6 +261,20 @@ async def test_the_last_host_to_stop_publishes_its_state_after_a_difference(host
     await right.stop()
 
     assert await (await hosts.start("new")).query_bytes(b"") == b"99"
+
+
+async def test_a_host_that_cannot_publish_its_differing_state_keeps_it(hosts, caplog, monkeypatch):
+    right, wrong = await hosts.start("right"), await hosts.start("wrong", Dearer)
+    await right.propose(b"100")
+    await exchange(right, wrong)
+    await wrong.stop()
+    await right.propose(b"refuse")
+    monkeypatch.setattr(SharedLog, "tell_duty", AsyncMock(side_effect=StoreFullError("full")))
+
+    await right.stop()
+
+    assert "could not publish its state" in caplog.text
+    assert await (await hosts.start("right")).query_bytes(b"") == b"99"
 
 
 async def test_a_client_compares_but_tells_nothing(hosts):
