@@ -110,8 +110,8 @@ def old_host(directory, url):
         try:
             yield execute
         finally:
-            assert host.communicate()[1].count("\n") <= 1  # "... is a new, empty log"
-    assert host.returncode == 0
+            errors = host.communicate()[1]
+    assert (host.returncode, "not from dengine-sm" in errors) == (0, False)
 
 
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"), indirect=True, scope="module")

@@ -106,7 +106,7 @@ def final_rows(programs, hosts):  # noqa: F811
     rows, *others = [host.program("json.loads(db.query(b''))") for host in hosts]
     counts = Counter(name for _, name, _ in rows)
     assert others == [rows] * len(others)
-    assert not any("dengine_sm_diverged 1" in host.program("db.metrics()") for host in hosts)
+    assert all("\ndengine_sm_diverged 0" in host.program("db.metrics()") for host in hosts)
     assert max(counts.values()) == 1
     known = {name: one for name, one in outcomes(programs).items() if one != "unknown"}
     assert {name: one for name, one in known.items() if counts[name] != (one == "done")} == {}
