@@ -86,9 +86,8 @@ class AnswerExchange:
 
     def run(self) -> Coroutine[None, None, None]:
         """Return the work of a host that has caught up: to tell its new answers every second."""
-        self._in_touch_s = (
-            time.monotonic()
-        )  # now, because a brief run may stop before its task runs
+        # This is set here, because a brief run of the node may stop before the task begins.
+        self._in_touch_s = time.monotonic()
         return self._repeat()
 
     async def _repeat(self) -> None:
