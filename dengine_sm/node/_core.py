@@ -603,6 +603,8 @@ class NodeCore:
                 await self._unless_failed(self._finish())
                 await self._unless_failed(self.snapshotter.pay_off())
                 await self._unless_failed(self._leave_snapshot())
+        if self.failure is None and self.last_snapshot is not None:
+            await self.last_snapshot.keep_differing_state()
         await self._close()
 
     async def _leave_snapshot(self) -> None:
@@ -614,9 +616,9 @@ class NodeCore:
                 asyncio.timeout(_LAST_SNAPSHOT_S if self.shared else None),
             ):
                 await self.last_snapshot.leave()
+                self.last_snapshot.has_left = True
         except Exception as exc:  # also a bug of the machine, which must not prevent the stop
             logger.warning("the node stops without a snapshot, so a start replays the log: %r", exc)
-            await self.last_snapshot.keep_differing_state()
 
     @property
     def owes_snapshot(self) -> bool:

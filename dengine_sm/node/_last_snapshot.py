@@ -17,6 +17,7 @@ nothing to a worker, which would load that, and the last host to stop always pub
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from contextlib import suppress
@@ -34,10 +35,13 @@ from dengine_sm.node._snapshotter import Snapshotter
 _ANSWER_S = 3.0
 """How long a stopping node waits for a sign of the hosts that remain, before it saves itself."""
 _SCRIPT_S = 60.0
+_KEEP_S = 30.0
+"""How long a stopping node waits for a local snapshot of a state that it could not publish."""
 _UNPUBLISHED = (
     "the hosts have answered differently, and this one could not publish its state, so other "
     "hosts will load another one. If this state is the right one, keep this host's directory, "
-    "start it alone once the log works, and restart it cleanly before you start the others"
+    "start it alone once the log works, send one command, and restart it cleanly before you start "
+    "the others"
 )
 
 logger = logging.getLogger("dengine_sm.node")
@@ -57,6 +61,8 @@ class LastSnapshot:
     """Up to this index, the state may rest on a replay by other code than has acknowledged it."""
     is_left_to_worker: bool = False
     """Whether the stop has left it to a process that waits for the directory."""
+    has_left: bool = False
+    """Whether `leave` has succeeded."""
     _joined: set[str] = attrs.Factory(set)
     """The nodes that were live at the start, unless this one is declared as the service."""
     _began_s: float = attrs.Factory(time.monotonic)
@@ -95,11 +101,12 @@ class LastSnapshot:
         return self._answers is not None and bool(self._answers.difference)
 
     async def keep_differing_state(self) -> None:
-        """After `leave` has failed, save on this host a state that no replay would give again."""
-        if self._differs:
+        """Unless `leave` has succeeded, save on this host a state that no replay would give."""
+        if self._differs and not self.has_left:
             logger.error(_UNPUBLISHED)
             with suppress(Exception):  # also a bug of the machine, which must not prevent the stop
-                await self._snapshotter.take_here(is_interim=True)
+                async with asyncio.timeout(_KEEP_S):
+                    await self._snapshotter.take_here(is_interim=True)
 
     async def _is_left_to(self, hosts: set[str], saved_to: int) -> bool:
         is_brief = bool(hosts & self._joined) and time.monotonic() < self._began_s + _SCRIPT_S

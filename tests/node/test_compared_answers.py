@@ -22,6 +22,7 @@ from dengine_sm.log._records import pack_answers
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Place, StoreFullError, StoreUnavailableError
 from dengine_sm.node import _remedy
+from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.server._monitoring import Monitoring
@@ -248,7 +249,7 @@ async def test_hosts_that_all_raise_print_the_lines(hosts, caplog, monkeypatch):
 
 
 @pytest.mark.slow
-async def test_the_last_host_to_stop_publishes_its_state_after_a_difference(hosts):
+async def test_the_last_host_to_stop_publishes_its_state_after_a_difference(hosts, caplog):
     right, wrong = await hosts.start("right"), await hosts.start("wrong", Dearer)
     await right.propose(b"100")
     await exchange(right, wrong)
@@ -261,15 +262,22 @@ async def test_the_last_host_to_stop_publishes_its_state_after_a_difference(host
     await right.stop()
 
     assert await (await hosts.start("new")).query_bytes(b"") == b"99"
+    assert "could not publish" not in caplog.text
 
 
-async def test_a_host_that_cannot_publish_its_differing_state_keeps_it(hosts, caplog, monkeypatch):
+@pytest.mark.parametrize(
+    ("cls", "step", "error"),
+    [(SharedLog, "tell_duty", StoreFullError("full")), (NodeCore, "_finish", TimeoutError())],
+)
+async def test_a_host_that_cannot_publish_its_differing_state_keeps_it(
+    hosts, caplog, monkeypatch, cls, step, error
+):
     right, wrong = await hosts.start("right"), await hosts.start("wrong", Dearer)
     await right.propose(b"100")
     await exchange(right, wrong)
     await wrong.stop()
     await right.propose(b"refuse")
-    monkeypatch.setattr(SharedLog, "tell_duty", AsyncMock(side_effect=StoreFullError("full")))
+    monkeypatch.setattr(cls, step, AsyncMock(side_effect=error))
 
     await right.stop()
 
