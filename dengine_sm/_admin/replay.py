@@ -10,7 +10,7 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import attrs
@@ -22,7 +22,7 @@ from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.short_traceback import one_line
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._history.shared_log import OnServers, on_servers
-from dengine_sm._history.source import InDirectory, first_format, read_errors
+from dengine_sm._history.source import NO_START, InDirectory, first_format, read_errors
 from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._loader.source import MachineSource, install_into
 from dengine_sm._loader.traits import traits_of
@@ -56,11 +56,11 @@ class Replayed:
     without_value: int = 0
     """The commands that the code has accepted without an answer, which shows no changed rule."""
     compared: int = 0
-    """The others, if their answer is recorded."""
+    """The commands with a value or a rejection whose answer is recorded."""
     has_compared_value: bool = False
-    """Whether one of those was accepted. Equal rejections alone do not show that rules agree."""
+    """Whether a compared command was accepted; equal rejections alone show too little."""
     difference: Told | None = None
-    """The first one. Its `node` is empty for the notes of a directory."""
+    """The first answers that differ. Their `node` is empty for the notes of a directory."""
     next_snapshot: int = 0
     """The index of the first retained snapshot after that difference; 0 if there is none."""
     failure: str = ""
@@ -119,12 +119,14 @@ class _Replay:
         self._history, self._notes, self._source, self._versions = history, notes, source, versions
         self._since, self._found = since or Moment(0), Replayed()
         self._snapshot_at = cache(history.snapshot)
+        self._first_format = cache(partial(first_format, history))
+        """Finding the format of the empty state may read the whole log."""
         self._may_omit = Capabilities.of(source.sample(), source.name).limit_answers is not None
         self._comparison = AnswerComparison(not self._may_omit, self._note_range)
         self._skipped_to = 0
         """The last entry before `since`."""
         self._compared = bytearray()
-        """The `_kind_of` each compared entry after those; several hosts may have told of one."""
+        """The `_kind_of` each entry from `since` on; several hosts may have told of one."""
 
     def run(self, scratch: Path, report: Callable[[int], object]) -> Replayed:
         found, starts = self._found, self._history.starts()
@@ -160,9 +162,7 @@ class _Replay:
     def _first_start(self, starts: list[LogId]) -> LogId | None:
         """Return the state to begin with; None if no retained one has the code's commands."""
         if not starts:
-            raise StorageError(
-                "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
-            )
+            raise StorageError(NO_START)
         if not self._has_own_commands(starts[-1]):
             newest, own = as_declared(self._format_at(starts[-1])), self._versions.own
             is_namesake = without_version(newest) == without_version(own)
@@ -183,7 +183,7 @@ class _Replay:
 
     def _format_at(self, start: LogId) -> str:
         snapshot = self._snapshot_at(start)
-        return snapshot.metadata.format if snapshot else first_format(self._history)
+        return snapshot.metadata.format if snapshot else self._first_format()
 
     def _has_own_commands(self, start: LogId) -> bool:
         return as_declared(self._format_at(start)) in self._versions.alike

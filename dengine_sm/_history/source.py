@@ -35,7 +35,7 @@ OLDEST = Moment(-1)
 """Stands for the beginning of the retained history."""
 _SKEW_MS = 1000
 """A date that is ahead by less is taken for the skew between hosts."""
-_NO_START = "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
+NO_START = "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
@@ -139,7 +139,7 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
     """
     with read_errors():
         if not (starts := source.starts()):
-            raise StorageError(_NO_START)
+            raise StorageError(NO_START)
         if since == OLDEST and (pieces := offered(source, SupportsHoles)):
             starts = pieces.unbroken(starts, (_position(source, starts, until) or starts[0]).index)
         oldest = LogPosition(starts[0].index, source.time_at(starts[0]))
@@ -209,7 +209,7 @@ def sound_start(source: Source, starts: list[LogId]) -> tuple[LogId, PublishedSn
             if start == starts[0]:
                 raise
             logger.warning("trying an older snapshot: %s", exc)
-    raise StorageError(_NO_START)
+    raise StorageError(NO_START)
 
 
 def _is_after(moment: Moment, last: LogPosition) -> bool:

@@ -21,7 +21,7 @@ LIMIT_S = 50
 
 
 machine = partial(wallet, has_reproducible_snapshots=False)
-"""Its uploader waits for no checksum, which a member that `Lasting` keeps would never tell."""
+"""Without compared snapshots, no uploader waits for a stopped member that `Lasting` lists."""
 
 
 class Lasting(Unsynced):

@@ -29,13 +29,13 @@ class Till(SimpleStateMachine, strict=True):
 
 
 class Dearer(Till):
-    """Its author has forgotten to raise the version."""
+    """A till with a higher fee, whose author has forgotten to raise the version."""
 
     fee = 10
 
 
 class Picky(Till):
-    """It has a new general check, under the same version."""
+    """A till with a new general check, under the same version."""
 
     def apply(self, command):
         if not command.isdigit():
@@ -53,7 +53,7 @@ class Raised(Dearer):
 
 
 class WithReset(Till):
-    """It only adds a command."""
+    """A version of the till that only adds a command."""
 
     snapshot_format = "till/2"
     readable_formats = same_commands_as = ("till/1",)
