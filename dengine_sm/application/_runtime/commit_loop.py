@@ -23,7 +23,7 @@ from dengine_sm.application._runtime.due_timers import SharedBacklog
 from dengine_sm.application._runtime.effects import Effect
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.failure_log import FailureLog
-from dengine_sm.application._runtime.state import ApplicationState, Chore
+from dengine_sm.application._runtime.state import ApplicationState, Maintenance
 from dengine_sm.application._runtime.watchdog import TimerNote
 from dengine_sm.application._runtime.write_lease import Attempts, WriteLease
 from dengine_sm.application._tasks.scheduler import TaskRunner
@@ -99,7 +99,7 @@ class Evaluator:
         self._note = TimerNote(
             context.directory / "TIMER", code_of(*self._state().newest.operations.values())
         )
-        self._deployer = Deployer(context, self._commit_chore, self._begin)
+        self._deployer = Deployer(context, self._commit_maintenance, self._begin)
 
     def _state(self) -> ApplicationState:
         state: ApplicationState = self._context.machine().state
@@ -203,14 +203,16 @@ class Evaluator:
             self._passing = left if self._passed else 0
         return outcomes
 
-    async def _commit_chore(self, chore: Chore) -> None:
+    async def _commit_maintenance(self, maintenance: Maintenance) -> None:
         with _without_commands():
-            await self._commit([], chore)
+            await self._commit([], maintenance)
 
-    async def _commit(self, requests: Sequence[Call | bytes], chore: Chore = None) -> Sequence[Any]:
+    async def _commit(
+        self, requests: Sequence[Call | bytes], maintenance: Maintenance = None
+    ) -> Sequence[Any]:
         # The first attempt asks for no write lease: without contention, a commit is one append.
         wants_lease, passes, attempts = False, 0, Attempts()
-        has_lost, may_regroup = False, bool(self._node) and chore is None
+        has_lost, may_regroup = False, bool(self._node) and maintenance is None
         damage: CorruptionError | None = None
         backlog: SharedBacklog | None = None
         while True:
@@ -228,7 +230,7 @@ class Evaluator:
             state, self._attempts = self._state(), attempts
             self._evaluation.timers.resumed, backlog = backlog, None
             try:
-                effect, answers = await self._evaluate(state, requests, chore, has_lease)
+                effect, answers = await self._evaluate(state, requests, maintenance, has_lease)
             except NotRunningError:
                 if state is self._state():
                     raise
@@ -258,7 +260,7 @@ class Evaluator:
                         raise NotRunningError(_TIMER_IS_DUE)
                 if self._evaluation.timers.backlog is None:
                     continue
-            elif not (requests or effect.rows or (self._node and has_lease and chore)):
+            elif not (requests or effect.rows or (self._node and has_lease and maintenance)):
                 # Requests that changed nothing append an effect all the same: its base shows that
                 # they read the newest state.
                 if self._node:
@@ -347,7 +349,11 @@ class Evaluator:
     # Evaluating
 
     async def _evaluate(
-        self, state: ApplicationState, requests: Sequence[Any], chore: Chore, has_lease: bool
+        self,
+        state: ApplicationState,
+        requests: Sequence[Any],
+        maintenance: Maintenance,
+        has_lease: bool,
     ) -> tuple[Effect, list[Answer]]:
         if state is not self._evaluated:
             self._evaluation, self._evaluated = state.new_evaluation(), state
@@ -360,7 +366,7 @@ class Evaluator:
         evaluation.timers.may_run = has_lease and not evaluation.is_visitor
         evaluation.timers.note = self._note.write
         if not self._node:
-            return state.evaluate(evaluation, requests, self._present(), chore)
+            return state.evaluate(evaluation, requests, self._present(), maintenance)
         self._attempts.begin()
         self._note.slowest = 0.0, 0
         # The base is read from the same view as the rows, so an effect that is applied meanwhile
@@ -371,7 +377,7 @@ class Evaluator:
                 self._worker.close(wait=False)
                 self._worker = Worker(_THREAD)
             running = self._worker.run(
-                lambda: state.evaluate(evaluation, requests, stamp, chore, rows)
+                lambda: state.evaluate(evaluation, requests, stamp, maintenance, rows)
             )
             # A callback, because a renewal may still wait for the log when the evaluation ends.
             running.add_done_callback(self._attempts.end)
@@ -403,7 +409,7 @@ class Evaluator:
         # the lease would hang in it too.
         with suppress(DEngineError):
             while has_lease and number and not running.done():
-                if await self._try_chore(lambda new: new.timers.park(number)):
+                if await self._try_maintenance(lambda new: new.timers.park(number)):
                     _report_parked(number, "its command")
                     return True
         return False
@@ -418,19 +424,19 @@ class Evaluator:
             if name := name_in(timer) if timer and timer[1] <= times[timer[0]] else "":
                 new.timers.park(number)
 
-        while not await self._try_chore(park):
+        while not await self._try_maintenance(park):
             pass
         if name:
             logger.error("the scheduled command %s %s", name, cause)
             _report_parked(number, name)
 
-    async def _try_chore(self, chore: Chore) -> bool:
-        """Commit a short chore on a new evaluation, since a thread may still use the old one."""
+    async def _try_maintenance(self, maintenance: Maintenance) -> bool:
+        """Commit brief maintenance on a new evaluation, since a thread may still use the old one."""
         await self._lease.acquire(True)
         state = self._state()
         evaluation = state.new_evaluation()
         evaluation.decimal_context = self._decimal_context
-        effect, _ = state.evaluate(evaluation, (), self._present(), chore)
+        effect, _ = state.evaluate(evaluation, (), self._present(), maintenance)
         with _without_commands():
             return (await self._append_effect(effect)).succeeded
 

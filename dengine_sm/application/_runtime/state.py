@@ -45,7 +45,7 @@ from dengine_sm.storage._rows import DATA, STATE, Rows
 from dengine_sm.storage._store import refuse
 from dengine_sm.storage.engine import View
 
-Chore: TypeAlias = Callable[[Evaluation], None] | None
+Maintenance: TypeAlias = Callable[[Evaluation], None] | None
 """Work of the node's own, evaluated in place of requests."""
 
 _WATCHED = NEXT_DUE, CLOCK, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS, NODES, SERVICE
@@ -197,17 +197,17 @@ class ApplicationState(ReadableState):
         evaluation: Evaluation,
         requests: Sequence[Call | bytes],
         stamp: tuple[int, int],
-        chore: Chore = None,
+        maintenance: Maintenance = None,
         rows: Rows | None = None,
         id: bytes = b"",
     ) -> tuple[Effect, list[Answer]]:
-        """Run the first requests, or a chore, and change nothing.
+        """Run the first requests, or maintenance, and change nothing.
 
         Args:
             evaluation: from `new_evaluation`.
             requests: from `calls.parse`.
             stamp: wall-clock and elapsed time.
-            chore: runs first.
+            maintenance: runs first.
             rows: of a read view; without it, the present ones.
             id: of the effect, which seeds random numbers; a new one unless given.
         """
@@ -223,9 +223,9 @@ class ApplicationState(ReadableState):
             evaluation.set_times(*times)
             if time_ms < progress.time_ms:
                 evaluation.stay_behind(progress.time_ms)
-            if chore is not None:
+            if maintenance is not None:
                 with localcontext(evaluation.decimal_context):
-                    chore(evaluation)
+                    maintenance(evaluation)
             answers = evaluation.run_batch(requests, int.from_bytes(id, "big"))
             requests = requests[: len(answers)]
             if not evaluation.is_visitor:
