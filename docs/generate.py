@@ -29,7 +29,7 @@ import click
 from prometheus_client.core import Metric
 
 from dengine_sm import Machine, NodeBuilder, backup, command, config, contract
-from dengine_sm.application._doubts import Doubt
+from dengine_sm.application._code_warnings import WarningKind
 from dengine_sm.application._hosted.conformance.suite import MachineTests
 from dengine_sm.cli import _exit_codes, _index, main
 from dengine_sm.conformance import _suite
@@ -239,8 +239,8 @@ def _methods() -> Iterator[str]:
 
 
 def _warnings() -> Iterator[str]:
-    docstrings = _attribute_docstrings(Doubt)
-    for warning in Doubt:
+    docstrings = _attribute_docstrings(WarningKind)
+    for warning in WarningKind:
         message = "".join(
             text + ("" if field is None else "<name>")
             for text, field, _, _ in string.Formatter().parse(warning.value)

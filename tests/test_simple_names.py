@@ -31,7 +31,7 @@ from dengine_sm._simple.subclass import RUNNERS
 from dengine_sm.config import NodeSection
 
 SHARED = sorted({*_DECLARED} - _READS - _UNMISTAKABLE)
-DOUBT = "has the name of a method of the contract"
+WARNING = "has the name of a method of the contract"
 
 
 class Notes(SimpleStateMachine):
@@ -82,7 +82,7 @@ async def test_the_node_calls_no_method_that_only_shares_a_name(tmp_path, caplog
     state = await live_through(cls, tmp_path, *(name.encode() for name in SHARED))
 
     assert state == {"calls": SHARED}
-    assert caplog.text.count(f"Mine.flush {DOUBT}") == 1
+    assert caplog.text.count(f"Mine.flush {WARNING}") == 1
 
 
 async def test_a_method_that_is_clearly_the_authors_gets_no_warning(tmp_path, caplog):
@@ -221,7 +221,7 @@ async def test_an_override_on_purpose_is_still_called(tmp_path, caplog):
 
     assert await live_through(Further, tmp_path / "data", b"a") == "direct"
     assert called == {"start", "further", "stop", "flush", "settings_command", "users", "close"}
-    assert DOUBT not in caplog.text
+    assert WARNING not in caplog.text
 
 
 async def test_super_does_not_make_the_authors_method_the_nodes(tmp_path):

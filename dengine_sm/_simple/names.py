@@ -36,7 +36,7 @@ _COROUTINES = {"apply_chunk", "generate_snapshot_data", "apply_snapshot_from_fil
 _UNMISTAKABLE = {*_COROUTINES, "settings_command", "limit_answers", "destroy_state"}
 _DISPENSABLE = {*_REQUIRED, "prepare"}
 """The node needs no subclass's version of these, unless that is a read or unmistakable."""
-_DOUBT = (
+_WARNING = (
     "%s.%s has the name of a method of the contract. The node takes it for the machine's own, and "
     "does not call it. Rename it, or mark it with @typing.override (typing_extensions.override "
     "on Python 3.11) if the node should call it"
@@ -212,7 +212,7 @@ def _members(classes: Iterable[type]) -> list[tuple[str, object]]:
 
 
 def _is_for_node(machine: object, owner: type, name: str) -> bool:
-    """Tell whether a class overrides a name on purpose; warn if that is doubtful."""
+    """Tell whether a class overrides a name on purpose; warn if that is not clear."""
     cls, method = type(machine), _defined_in(owner, name)
     if not (callable(method) or isinstance(method, classmethod | functools.partialmethod)):
         return False
@@ -232,7 +232,7 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     ):
         return True
     if name not in used:
-        logger.warning(_DOUBT, owner.__name__, name)
+        logger.warning(_WARNING, owner.__name__, name)
     return False
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from dengine_sm._base.json_text import HTTP, dumps, loads
 from dengine_sm._rejected import fields_of
-from dengine_sm.application._doubts import CALLED
+from dengine_sm.application._code_warnings import CALLED
 from dengine_sm.application._json.exclusions import without_excluded
 from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._json.reading import from_json, from_sent_json, from_text, is_word

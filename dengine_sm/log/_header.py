@@ -138,7 +138,7 @@ def check_name(header: Header, applicant: Applicant, store: LogStore, format: st
 def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> None:
     """Refuse a process that names another place than the log was created for.
 
-    If only one of the two names a place, the other may mean the same by default: that is a doubt.
+    If only one of the two names a place, the other may mean the same by default: that is a warning.
 
     Raises:
         ConfigError: the places differ.

@@ -1,4 +1,4 @@
-"""JSON that fits two members of a union is read right where that is known, or is a doubt."""
+"""JSON that fits two members of a union is read right where that is known, or is a warning."""
 
 import dataclasses
 import json
@@ -108,7 +108,7 @@ def read(hint, sent):
     ],
     ids=str,
 )
-def test_one_meaning_is_no_doubt(hint, sent, expected, caplog):
+def test_one_meaning_is_no_warning(hint, sent, expected, caplog):
     assert repr(read(hint, sent)) == repr(expected)
     assert not caplog.records
 
@@ -145,13 +145,13 @@ def test_one_meaning_is_no_doubt(hint, sent, expected, caplog):
     ],
     ids=str,
 )
-def test_two_meanings_are_a_doubt(hint, sent, expected, members, caplog):
+def test_two_meanings_are_a_warning(hint, sent, expected, members, caplog):
     assert repr(read(hint, sent)) == repr(expected)
     [warning] = caplog.messages
     assert f"a JSON value matches both {members}, and is read as the first" in warning
 
 
-def test_the_json_of_a_record_is_read_back_or_is_a_doubt(caplog):
+def test_the_json_of_a_record_is_read_back_or_is_a_warning(caplog):
     gift = Gift(1)
     values = [Deposit(1), Withdrawal(1), gift, Fee(1, "a"), Box(gift), Bag(Deposit(1)), Point(1, 2)]
     values += [In(1), Out(1), Paid(amount=1), Hidden(amount=1), Ratio(1), Positive(1)]
@@ -178,7 +178,7 @@ class Right(Left):
     pass
 
 
-def test_nested_doubts_make_each_record_at_most_twice(caplog):
+def test_nested_warnings_make_each_record_at_most_twice(caplog):
     made.clear()
     sent = None
     for _ in range(30):

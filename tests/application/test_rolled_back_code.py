@@ -1,4 +1,4 @@
-"""After a rollback, harmless code runs, doubtful code warns, and jobs carry newer fields."""
+"""After a rollback, harmless code runs, suspect code warns, and jobs carry newer fields."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ async def test_code_that_knows_a_field_changes_it_for_an_older_caller(tmp_path, 
         ("del self.users[1]; self.users[3] = user", "inserts a similar one from a caller"),
     ],
 )
-async def test_a_record_that_may_be_a_copy_is_a_doubt(tmp_path, caplog, code, text, is_strict):
+async def test_a_record_that_may_be_a_copy_is_a_warning(tmp_path, caplog, code, text, is_strict):
     old, new = await releases(tmp_path, *[STRICT] * is_strict)
 
     async with node_of(old, tmp_path) as node:

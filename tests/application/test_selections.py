@@ -17,8 +17,8 @@ from support.effort import EFFORT
 
 from dengine_sm import CommandFailed, Machine, Rejected, Table, command, query, table
 from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._code_warnings import StrictError
 from dengine_sm.application._containers import btree
-from dengine_sm.application._doubts import StrictError
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.read_set import Recording
 
@@ -124,11 +124,11 @@ RELEASED = {
 @pytest.mark.parametrize("count", [2, 6, 7])
 @pytest.mark.parametrize("name", RELEASED)
 def test_a_view_continues_as_a_generator_does(name, count, caplog):
-    use, is_doubt = RELEASED[name]
+    use, is_warning = RELEASED[name]
     shop = shop_of(count, Lenient)
 
     assert use(shop.orders.range().keys()) == use(one for one in range(count))
-    assert caplog.text.count("a second loop over one keys()") == is_doubt
+    assert caplog.text.count("a second loop over one keys()") == is_warning
 
 
 def test_a_key_is_in_a_slice_as_in_its_selection():
@@ -450,7 +450,7 @@ USES = {
         (Order(1), lambda orders: orders.index("show", "seat").range((1,), (1, 20))),
     ],
 )
-def test_a_range_that_meets_none_is_a_doubt(order, select, use, caplog):
+def test_a_range_that_meets_none_is_a_warning(order, select, use, caplog):
     strict, lenient = shop_of(4), shop_of(4, Lenient)
     in_command(strict, lambda: USES[use](select(strict.orders)))
     strict.orders[0] = lenient.orders[0] = order
@@ -462,7 +462,7 @@ def test_a_range_that_meets_none_is_a_doubt(order, select, use, caplog):
     assert "include_none=False" in caplog.text
 
 
-def test_a_range_that_meets_no_none_is_no_doubt(caplog):
+def test_a_range_that_meets_no_none_is_no_warning(caplog):
     shop = shop_of(4)
     shop.orders.update({4: Order(None), 5: Order(1)})
     one, both = shop.orders.index("show"), shop.orders.index("show", "seat")

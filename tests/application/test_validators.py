@@ -87,7 +87,7 @@ def test_a_raise_or_a_failed_check_refuses_the_call(tmp_path, source, changed):
         (RECORD % "self.x = self.x.split(',')", "a,b", ["a", "b"]),
     ],
 )
-def test_a_crash_on_a_converted_value_is_a_doubt(
+def test_a_crash_on_a_converted_value_is_a_warning(
     tmp_path, caplog, source, first, result, is_strict
 ):
     shop, item = shop_and_item(source, first, result, is_strict=is_strict)

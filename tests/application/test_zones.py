@@ -1,4 +1,4 @@
-"""A datetime keeps a zone whose name is known. Any other zone with summer time is a doubt."""
+"""A datetime keeps a zone whose name is known. Any other zone with summer time is a warning."""
 
 import dataclasses
 import io
@@ -128,7 +128,7 @@ def test_another_zone_with_summer_time_becomes_its_offset_with_a_warning(zone, c
     ],
     ids=type,
 )
-def test_a_fixed_offset_is_no_doubt(zone, caplog):
+def test_a_fixed_offset_is_no_warning(zone, caplog):
     given = MEETING.replace(tzinfo=zone)
 
     assert scalars.AWARE.encode(given) == given.isoformat()
@@ -214,7 +214,7 @@ async def test_a_strict_machine_refuses_to_store_it(tmp_path, code):
             await node.execute(Diary.do, code)
 
 
-async def test_a_lookup_and_a_due_time_are_no_doubt(tmp_path):
+async def test_a_lookup_and_a_due_time_are_no_warning(tmp_path):
     code = (
         "assert self.by_time[UNNAMED] == 0 and UNNAMED in self.rows\n"
         "assert self.rows.index('at').find(UNNAMED).count() == 1\n"

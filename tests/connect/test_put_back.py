@@ -72,7 +72,7 @@ customers[3] = Customer(email='wrong', homes=[Address('Oslo', 9)], vat_id='wrong
 PUT_BACK = "for key, row in rows.items(): customers.setdefault(key, row)"
 OVERWRITE = "for key, row in rows.items(): customers[key] = row"
 BEFORE = {1: ("V1", 1), 2: ("V2", 2), 3: (None, 3)}
-DOUBT = r"missing the field (Address\.zip|Customer\.vat_id), and has stored a record that may be"
+WARNING = r"missing the field (Address\.zip|Customer\.vat_id), and has stored a record that may be"
 
 
 @pytest.fixture(autouse=True)
@@ -197,7 +197,7 @@ def test_a_copy_that_would_lose_a_newer_field_is_refused_if_strict(tmp_path):
             (OVERWRITE, {3: replace(row)}),
             ("customers[1] = dataclasses.replace(rows[1], homes=[])", {1: row}),
         ]:
-            with pytest.raises(CommandFailed, match=DOUBT):
+            with pytest.raises(CommandFailed, match=WARNING):
                 shop.execute(rollback.old.do, code, rows)
         shop.execute(rollback.old.do, OVERWRITE, {2: replace(rollback.past()[2])})
 

@@ -175,7 +175,7 @@ async def test_the_place_outlasts_the_trimming_of_the_log(site):
 
 
 @pytest.mark.parametrize(("first", "second"), [("", "staging"), ("production", "")])
-async def test_a_place_on_one_side_only_is_a_doubt(site, caplog, first, second):
+async def test_a_place_on_one_side_only_is_a_warning(site, caplog, first, second):
     await site.visit(Books, first)
     await site.visit(Books, second)
 

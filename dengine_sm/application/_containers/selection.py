@@ -9,6 +9,7 @@ from itertools import chain, islice
 from operator import index as as_index
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeAlias, TypeVar, overload
 
+from dengine_sm.application._code_warnings import WarningKind, warn_or_refuse
 from dengine_sm.application._containers.containers import COPIES
 from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.selection_views import (
@@ -27,7 +28,6 @@ from dengine_sm.application._containers.spans import (
     undecided_in,
 )
 from dengine_sm.application._containers.table_reader import ITEMS, PAGED, VALUES, Reader
-from dengine_sm.application._doubts import Doubt, doubt
 from dengine_sm.application._types.coercion import SelectedPairs
 from dengine_sm.application.failures import Rejected
 
@@ -117,19 +117,21 @@ class Selection(Rows, Generic[K, V]):
         return chain(self._checked(entries, reverse), entries) if self._undecided else entries
 
     def _checked(self, entries: Iterator[bytes], reverse: bool) -> Iterator[bytes]:
-        """Yield entries until one has raised the doubt about None, or none of the others can."""
+        """Yield entries until one has raised the warning about None, or none of the others can."""
         undecided = self._undecided
         last = END if reverse else max(undecided)
         for entry in entries:
             if is_met := entry.startswith(undecided):
-                self._doubt()
+                self._warn_of_none()
             yield entry
             if is_met or entry > last:
                 return
 
-    def _doubt(self) -> None:
+    def _warn_of_none(self) -> None:
         order = self._order
-        doubt(Doubt.NONE_IN_RANGE, f"the index {order.label!r}" if order.name else "keys")
+        warn_or_refuse(
+            WarningKind.NONE_IN_RANGE, f"the index {order.label!r}" if order.name else "keys"
+        )
 
     def _skip(self, reader: Reader, spans: Spans, most: int, reverse: bool) -> tuple[int, Spans]:
         """Skip up to `most` rows; return how many were skipped, and the spans of the others."""
@@ -141,7 +143,7 @@ class Selection(Rows, Generic[K, V]):
             spans, rest = sides[::-1] if reverse else sides
         for prefix in self._undecided:
             if any(reader.entries(clipped(spans, *span_of(prefix)), False)):
-                self._doubt()
+                self._warn_of_none()
         return count, rest
 
     def _lookup(self, reader: Reader, key: object) -> list[bytes]:
@@ -149,7 +151,7 @@ class Selection(Rows, Generic[K, V]):
         spans = self._spans
         found = [one for one in reader.entries_of(key) if any(a <= one < b for a, b in spans)]
         if found and all(one.startswith(self._undecided) for one in found):
-            self._doubt()
+            self._warn_of_none()
         return found
 
     def __iter__(self) -> Iterator[tuple[K, V]]:

@@ -43,7 +43,7 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
         binding = Binding(newest, rows)
         outline = Outline(binding, target)
         plan.changes = outline.changes
-        plan.warnings = [kind.text(at) for kind, at in outline.doubts] + outline.warnings
+        plan.warnings = [kind.text(at) for kind, at in outline.code_warnings] + outline.warnings
         plan.warnings += [
             f"{change}; a rollback builds it again, and fails if there are duplicates by then"
             for change in outline.changes

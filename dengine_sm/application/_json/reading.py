@@ -2,7 +2,7 @@
 
 The forms that `json_of` writes are tried first, so that they never mean something else. Only what
 fits none of them is read as pydantic and JSON Schema allow. JSON that is the form of two members of
-a union is read as the first, and is a doubt.
+a union is read as the first, and is a warning.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from uuid import UUID
 from dengine_sm._base import inputs
 from dengine_sm._base.json_text import SHELL, LimitError, Limits, dumps, loads
 from dengine_sm._base.points_in_time import date_of, datetime_of, time_of
-from dengine_sm.application._doubts import CALLED, Doubt, doubt, first_line
+from dengine_sm.application._code_warnings import CALLED, WarningKind, first_line, warn_or_refuse
 from dengine_sm.application._json import pydantic_rules, unions
 from dengine_sm.application._json.keys import keys_of, names_of
 from dengine_sm.application._json.pydantic_rules import Rules, rules_of
@@ -39,10 +39,10 @@ from dengine_sm.application._types.structures import Model, NamedItems, Record, 
 from dengine_sm.application._types.values import call_codec
 
 Read: TypeAlias = Callable[[Type, Any], Any]
-Doubts: TypeAlias = list[tuple[Type, Type]]
+UnionWarnings: TypeAlias = list[tuple[Type, Type]]
 """The members of unions that were chosen, each with another one that fits as well."""
-_Results: TypeAlias = dict[tuple[Type, int], tuple[Any, Any, Doubts]]
-"""By type and the id of some JSON: that JSON, its value or error, and the doubts within it."""
+_Results: TypeAlias = dict[tuple[Type, int], tuple[Any, Any, UnionWarnings]]
+"""By type and the id of some JSON: that JSON, its value or error, and the warnings within it."""
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 _MOST_CHARS = 1000
@@ -82,7 +82,7 @@ def from_sent_json(type_: Type, value: Any, limits: Limits | None) -> Any:
     """Return `from_json`, with limits on the numbers that stand in it as text."""
     check_nesting(value)
     reader = _LenientReader(limits)
-    return _storable(type_, reader.value, value, reader.doubts)
+    return _storable(type_, reader.value, value, reader.union_warnings)
 
 
 def from_text(type_: Type, text: str, limits: Limits = SHELL) -> Any:
@@ -100,7 +100,7 @@ def from_text(type_: Type, text: str, limits: Limits = SHELL) -> Any:
             raise TypeError(TOO_DEEP) from None
         return from_sent_json(type_, value, limits)
     reader = _LenientReader(limits)
-    return _storable(type_, reader.text, text, reader.doubts)
+    return _storable(type_, reader.text, text, reader.union_warnings)
 
 
 def _is_meant_as_json(text: str) -> bool:
@@ -117,7 +117,7 @@ def is_word(type_: Type, *also: type) -> bool:
     return isinstance(type_, Choice)
 
 
-def _storable(type_: Type, read: Read, given: Any, doubts: Doubts) -> Any:
+def _storable(type_: Type, read: Read, given: Any, union_warnings: UnionWarnings) -> Any:
     try:
         value = read(type_, given)
     except _MisfitError as exc:
@@ -126,11 +126,11 @@ def _storable(type_: Type, read: Read, given: Any, doubts: Doubts) -> Any:
         raise TypeError(TOO_DEEP) from None
     call_codec(type_).encode(value)  # defaults and converters may give anything
     # Only now is it known which readings are a part of the value.
-    for members in dict.fromkeys(doubts) if doubts else ():
+    for members in dict.fromkeys(union_warnings) if union_warnings else ():
         # No code of the user's is running. A refusal goes to the caller, who is not told the file.
         code = CALLED.get(None)
         line = first_line(code.function) if code and not code.is_strict else ""
-        doubt(Doubt.AMBIGUOUS_JSON, *map(str, members), line=line)
+        warn_or_refuse(WarningKind.AMBIGUOUS_JSON, *map(str, members), line=line)
     return value
 
 
@@ -235,8 +235,8 @@ def may_be_pairs(type_: Collection) -> bool:
 class _Reader:
     """Reads one value in the forms that `json_of` writes."""
 
-    def __init__(self, limits: Limits | None, doubts: Doubts) -> None:
-        self._limits, self.doubts = limits, doubts
+    def __init__(self, limits: Limits | None, union_warnings: UnionWarnings) -> None:
+        self._limits, self.union_warnings = limits, union_warnings
         self._bytes_encoding = "utf8"
         """That of the pydantic class whose fields are being read."""
         # Members of a union may share parts; reading them again would take exponential time.
@@ -275,21 +275,21 @@ class _Reader:
     def value(self, type_: Type, value: Any) -> Any:
         if type(value) is not dict and type(value) is not list:
             return self._read(type_, value)
-        key, doubts = (type_, id(value)), self.doubts
+        key, union_warnings = (type_, id(value)), self.union_warnings
         if key in self._results:
             _, result, own = self._results[key]
             if isinstance(result, _MisfitError):
                 raise result
-            doubts += own
+            union_warnings += own
             return result
-        start = len(doubts)
+        start = len(union_warnings)
         try:
             result = self._read(type_, value)
         except _MisfitError as exc:
-            del doubts[start:]
+            del union_warnings[start:]
             self._results[key] = value, exc, []
             raise
-        self._results[key] = value, result, doubts[start:]  # the value keeps its id in use
+        self._results[key] = value, result, union_warnings[start:]  # the value keeps its id in use
         return result
 
     def _at(self, place: str, read: Read, type_: Type, value: Any) -> Any:
@@ -324,7 +324,7 @@ class _Reader:
         return found
 
     def _first_fit(self, read: Read, union: OneOf, value: Any) -> Any:
-        start = len(self.doubts)
+        start = len(self.union_warnings)
         [(member, found)] = _fits(read, union, value, most=1)
         if union.only:
             return found
@@ -334,13 +334,13 @@ class _Reader:
         return self._among(rivals, member, found, value, start) if rivals else found
 
     def _among(self, rivals: list[Type], member: Type, found: Any, value: Any, start: int) -> Any:
-        """Return the first reading, unless only a rival writes such a scalar; note each doubt.
+        """Return the first reading, unless only a rival writes such a scalar; note each warning.
 
-        The doubts from `start` on are those within the first reading.
+        The warnings from `start` on are those within the first reading.
         """
         # A constructor may change its arguments, so a rival gets objects of its own.
         (results, seen), reader = self._of_rivals, copy(self)
-        reader._results, reader.doubts = results, []
+        reader._results, reader.union_warnings = results, []
         is_scalar = type(value) is not dict and type(value) is not list
 
         def is_written(part: Type, result: Any) -> bool:
@@ -352,7 +352,7 @@ class _Reader:
         for rival in rivals:
             if is_own and (tied or not (is_scalar or is_written(rival, None))):
                 continue
-            reader.doubts.clear()
+            reader.union_warnings.clear()
             try:
                 other = reader.value(rival, value)
             except _MisfitError:
@@ -364,11 +364,11 @@ class _Reader:
                 continue  # a root model may convert its value, and a `SecretStr` takes any text
             if is_rivals and is_scalar and not is_own:
                 member, found, is_own, tied = rival, other, True, None
-                self.doubts[start:] = reader.doubts
+                self.union_warnings[start:] = reader.union_warnings
             elif is_rivals or not (is_own or is_scalar):  # a caller may rely on defaults
                 tied = tied or rival
         if tied:
-            self.doubts.append((member, tied))
+            self.union_warnings.append((member, tied))
         return found
 
     def _key(self, type_: Type, text: str) -> Any:
@@ -384,7 +384,7 @@ class _Reader:
                 (first, _), (other, _) = (
                     _fits(self.value, type_, one, most=1)[0] for one in (text, self._loaded(text))
                 )
-                self.doubts.append((first, other))
+                self.union_warnings.append((first, other))
         return found
 
     def _array(self, type_: Collection, value: Any) -> Any:
@@ -481,7 +481,7 @@ class _LenientReader(_Reader):
 
     def __init__(self, limits: Limits | None) -> None:
         super().__init__(limits, [])
-        self._exact = _Reader(limits, self.doubts)
+        self._exact = _Reader(limits, self.union_warnings)
 
     def text(self, type_: Type, text: str) -> Any:
         try:
@@ -527,7 +527,7 @@ class _LenientReader(_Reader):
         names = names_of(type_)
         fields = {"root": value} if isinstance(type_, Model) and type_.is_root else value
         for key, item in fields.items() if type(fields) is dict else ():
-            # Pydantic too takes the first of two members that fit; this only finds the doubts.
+            # Pydantic too takes the first of two members that fit; this only finds the warnings.
             if key in names and unions.has_rivals(field := type_.fields[names[key]]):
                 with suppress(_MisfitError):
                     self.value(field, item)
@@ -535,18 +535,20 @@ class _LenientReader(_Reader):
 
     def _first_fit(self, read: Read, union: OneOf, value: Any) -> Any:
         """Return the member that uses most fields, because models ignore unknown ones."""
-        doubts, start, within = self.doubts, len(self.doubts), {}
+        union_warnings, start, within = self.union_warnings, len(self.union_warnings), {}
 
         def read_apart(member: Type, given: Any) -> Any:
             found = read(member, given)
-            within[member], doubts[start:] = doubts[start:], []
+            within[member], union_warnings[start:] = union_warnings[start:], []
             return found
 
         fits = _fits(read_apart, union, value, most=len(union.parts))
         used = [_fields_used(found, value) for _, found in fits]
         (member, found), *tied = (one for one, n in zip(fits, used, strict=True) if n == max(used))
-        doubts += within[member]
-        doubts += [(member, rival) for rival, other in tied if not _agree(found, rival, other)][:1]
+        union_warnings += within[member]
+        union_warnings += [
+            (member, rival) for rival, other in tied if not _agree(found, rival, other)
+        ][:1]
         return found
 
 

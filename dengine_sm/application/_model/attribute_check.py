@@ -1,7 +1,7 @@
 """Attributes of a machine that are not fields, and so are not stored.
 
 A value does not tell whether it is a constant, a cache or state, and classes with constants and
-caches have to load. A mutable attribute is therefore a doubt.
+caches have to load. A mutable attribute is therefore a warning.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from functools import cached_property, partial
 from types import MappingProxyType, ModuleType
 from typing import Any
 
+from dengine_sm.application._code_warnings import Definition, WarningKind, warn_or_refuse
 from dengine_sm.application._containers.indexes import Declared
-from dengine_sm.application._doubts import Definition, Doubt, doubt
 from dengine_sm.application._model.caches import ObservedProperty, observing
 from dengine_sm.application._model.definition import MachineClass
 
@@ -33,7 +33,7 @@ def no_field(cls: type, name: str) -> str:
 
 
 def check(cls: MachineClass, root: type) -> None:
-    """Doubt each mutable attribute that is neither a field nor a `ClassVar`; observe the caches."""
+    """Warn of each mutable attribute that is no field or `ClassVar`, and observe the caches."""
     bases = [one for one in reversed(cls.__mro__) if one not in root.__mro__]
     members = {name: member for base in bases for name, member in vars(base).items()}
     hints = [item for base in bases for item in _annotations(base).items()]
@@ -51,18 +51,18 @@ def check(cls: MachineClass, root: type) -> None:
         elif not is_exempt and all(
             inspect.getattr_static(one, name, None) is not member for one in checked
         ):
-            _doubt_if_mutable(cls, name, member)
+            _warn_if_mutable(cls, name, member)
 
 
 def _check_cached(name: str, is_exempt: bool, machine: Any, value: Any) -> None:
     if not is_exempt:
-        _doubt_if_mutable(type(machine), name, value)
+        _warn_if_mutable(type(machine), name, value)
 
 
-def _doubt_if_mutable(cls: MachineClass, name: str, value: Any) -> None:
+def _warn_if_mutable(cls: MachineClass, name: str, value: Any) -> None:
     if _is_mutable(value):
         code = Definition(cls.__is_strict__, cls)
-        doubt(Doubt.UNSTORED_ATTRIBUTE, no_field(cls, name), code=code)
+        warn_or_refuse(WarningKind.UNSTORED_ATTRIBUTE, no_field(cls, name), code=code)
 
 
 def _is_mutable(value: Any) -> bool:

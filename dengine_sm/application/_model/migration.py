@@ -18,12 +18,12 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm._base.codec import encode
+from dengine_sm.application._code_warnings import refusal
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import discard, span
 from dengine_sm.application._containers.indexes import can_index, paths_in
 from dengine_sm.application._containers.layout import CONVERTING, SCHEMA, field_key
 from dengine_sm.application._containers.table import Table
-from dengine_sm.application._doubts import refusal
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.binding import Binding, converted
 from dengine_sm.application._model.definition import Field, MachineClass
@@ -97,9 +97,9 @@ class Outline:
         """Unique ones that only get another order. Release 0.2.0 may have let duplicates in."""
         self.rekeyed: set[str] = set()
         self.warnings: list[str] = []
-        self.doubts = [*dict.fromkeys(binding.merge.doubts)]
+        self.code_warnings = [*dict.fromkeys(binding.merge.code_warnings)]
         if cls.__is_strict__:
-            refusals = [refusal(kind.text(place)) for kind, place in self.doubts]
+            refusals = [refusal(kind.text(place)) for kind, place in self.code_warnings]
             schema.refuse(cls, refusals, "To accept that, deploy it once without strict=True")
         for key, name, field in fields_by_stored_name(cls):
             if field.container is Table and key in self._stored:

@@ -34,8 +34,8 @@ from typing import (
 
 from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.application._code_warnings import CALLED
 from dengine_sm.application._containers.containers import copied
-from dengine_sm.application._doubts import CALLED
 from dengine_sm.application._model import decimals, spans, validators
 from dengine_sm.application._types import records
 from dengine_sm.application._types.coercion import coerced
@@ -85,7 +85,7 @@ class Operation(Generic[M_contra, P, R_co]):
         self.versions: Mapping[int, Any] = {}
         """All versions of that class, by number."""
         self.is_strict = False
-        """Whether that class refuses doubts."""
+        """Whether that class refuses warnings."""
         self.name: str = function.__name__
         self.__doc__ = function.__doc__
 
@@ -265,7 +265,9 @@ class Operation(Generic[M_contra, P, R_co]):
     def received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Sequence[Any]:
         """Return checked copies of all arguments, as if they had been sent; or raise TypeError."""
         copies = [*self.bind(args, kwargs)]
-        outer = None if self.has_exact_arguments else CALLED.set(self)  # exact ones raise no doubt
+        outer = (
+            None if self.has_exact_arguments else CALLED.set(self)
+        )  # exact ones raise no warning
         try:
             for at, value in enumerate(copies):
                 if value is not self._defaults[at] or at in self.encoded_defaults:  # `int = None`

@@ -18,9 +18,9 @@ from typing import Any, Literal, TypeVar
 import attrs
 
 from dengine_sm._base.codec import encode
+from dengine_sm.application._code_warnings import WarningKind, first_line, warn_or_refuse
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEDULES
-from dengine_sm.application._doubts import Doubt, doubt, first_line
 from dengine_sm.application._model import wall_clock
 from dengine_sm.application._model.cron import checked, next_run, next_runs
 from dengine_sm.application._model.definition import MachineClass
@@ -139,12 +139,12 @@ def _declare(schedule: Schedule, call: C) -> C:
 
 
 def check_schedules(machine: MachineClass) -> None:
-    """Doubt each cron expression with six fields, since other tools end those with the year."""
+    """Warn of each cron expression with six fields, since other tools end those with the year."""
     for call in machine.operations.values():
         schedule = vars(call).get("schedule")
         if schedule and len(str(schedule.when).split()) == 6:
             runs, line = next_runs(schedule.when, schedule.zone), first_line(call.function)
-            doubt(Doubt.CRON_WITH_SECONDS, schedule.when, runs, code=call, line=line)
+            warn_or_refuse(WarningKind.CRON_WITH_SECONDS, schedule.when, runs, code=call, line=line)
 
 
 def in_force(rows: Overlay) -> dict[int, Schedule]:

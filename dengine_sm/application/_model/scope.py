@@ -8,13 +8,19 @@ from functools import cached_property, lru_cache
 from random import Random
 from typing import Any
 
+from dengine_sm.application._code_warnings import (
+    CALLED,
+    RUNNING,
+    Definition,
+    StrictError,
+    warn_or_refuse,
+)
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.assignment import Assignment, require_unchanged
 from dengine_sm.application._containers.containers import StateSet, collect, copied
 from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
 from dengine_sm.application._containers.labels import UNNAMED, WRONG_VALUE, Label
 from dengine_sm.application._containers.undo import UndoLog
-from dengine_sm.application._doubts import CALLED, RUNNING, Definition, StrictError, doubt
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
@@ -55,7 +61,7 @@ class Scope:
 
     @property
     def is_strict(self) -> bool:
-        """Whether doubts are errors; a replayed call has to give what it gave."""
+        """Whether warnings are errors; a replayed call has to give what it gave."""
         return self.binding.cls.__is_strict__ and not self.rows.is_replaying
 
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
@@ -214,8 +220,8 @@ class Scope:
         changed = binding.marked_rows(before, self.rows)
         copies.require_kept(changed, can_wait=binding.waits_for_drop())
         try:
-            for (kind, field), line in copies.doubts.items():
-                doubt(kind, field, code=self, line=line)
+            for (kind, field), line in copies.pending_warnings.items():
+                warn_or_refuse(kind, field, code=self, line=line)
         except StrictError as exc:  # a timer then waits for the code that has the field
             raise NewerDataError(str(exc)) from None
 

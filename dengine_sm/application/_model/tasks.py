@@ -33,6 +33,7 @@ import attrs
 from dengine_sm._base import tracing
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.defaults import keeps_defaults
+from dengine_sm.application._code_warnings import RUNNING
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import (
@@ -47,7 +48,6 @@ from dengine_sm.application._containers.layout import (
     Column,
 )
 from dengine_sm.application._containers.table import Table
-from dengine_sm.application._doubts import RUNNING
 from dengine_sm.application._model.operations import named
 from dengine_sm.application._model.task_retry_delay import backoff_ms, checked_delays, quarantine_ms
 from dengine_sm.application._model.timers import code_of

@@ -1,7 +1,7 @@
 """Decides what the error of a validator means when it runs again on an argument.
 
 A validator may convert its input, and then crash on its own result: one that splits text gets a
-list the second time. Such a crash says nothing about the value, so it is only a doubt.
+list the second time. Such a crash says nothing about the value, so it is only a warning.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm.application._doubts import Code, Doubt, StrictError, doubt
+from dengine_sm.application._code_warnings import Code, StrictError, WarningKind, warn_or_refuse
 from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application.failures import Rejected
@@ -26,7 +26,7 @@ _WRONG_KIND = TypeError, AttributeError
 
 
 def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> None:
-    """Raise the error of a validator again if it refuses the call, and otherwise a doubt.
+    """Raise the error of a validator again if it refuses the call, and otherwise a warning.
 
     Within one process, earlier releases have run a call despite any error but `_REFUSALS`.
     """
@@ -40,7 +40,13 @@ def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> No
     frames = [*walk_tb(error.__traceback__)]
     own = [f"{one.f_code.co_filename}:{line}" for one, line in frames if _is_users(one, cls)]
     name = type(error).__name__
-    doubt(Doubt.CRASHED_VALIDATOR, cls.__qualname__, name, code=code, line=own[-1] if own else "")
+    warn_or_refuse(
+        WarningKind.CRASHED_VALIDATOR,
+        cls.__qualname__,
+        name,
+        code=code,
+        line=own[-1] if own else "",
+    )
 
 
 def _may_be_of_own_result(record: object, error: Exception) -> bool:

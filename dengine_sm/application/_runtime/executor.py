@@ -14,10 +14,10 @@ from threading import get_ident
 from typing import Any
 
 from dengine_sm._base.codec import encode
+from dengine_sm.application._code_warnings import Code, StrictError
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import NEXT_DUE, OLD_CALLS, SCHEMA, SERVICE
-from dengine_sm.application._doubts import Code, StrictError
 from dengine_sm.application._model import periodic, schema, spans, wall_clock
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.decimals import run_in
@@ -75,7 +75,7 @@ class Evaluation:
         self.is_visitor = False
         """Whether only the requests run, without timers and maintenance."""
         self.check_code: Callable[[bytes | None, Code], None] = lambda service, command: None
-        """Doubts a visitor's command, given the row `SERVICE`."""
+        """Warns of a visitor's command, given the row `SERVICE`."""
         self.decimal_context: Context | None = None
         """The service's context, for the code that has no caller; None for the present one."""
         self.scope: Scope

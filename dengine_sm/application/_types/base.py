@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from dengine_sm.application._doubts import Doubt
+from dengine_sm.application._code_warnings import WarningKind
 from dengine_sm.application._types import widening
 from dengine_sm.application._types.copies import NewerDataError as NewerDataError
 from dengine_sm.application._types.generated import Convert
@@ -107,7 +107,7 @@ class Merge:
     unknown: list[str] = attrs.field(factory=list)
     """What is stored and the types lack. That is no problem for code that was in force before."""
     changes: list[Change] = attrs.field(factory=list)
-    doubts: list[tuple[Doubt, str]] = attrs.field(factory=list)
+    code_warnings: list[tuple[WarningKind, str]] = attrs.field(factory=list)
     """About what the types add, each with its place."""
     orders: dict[tuple[str, ...], Sequence[str]] = attrs.field(factory=dict)
     """For the stored order of each named tuple's fields, the order in the class."""

@@ -2,7 +2,7 @@
 
 A built record gets the newer fields of the record that it overwrites, or their defaults. That is
 wrong if it is a copy, which Python does not record. So the command fails where a copy is proven
-and a value is lost, and raises a doubt where a record may be a copy. After a removal, any built
+and a value is lost, and raises a warning where a record may be a copy. After a removal, any built
 record may be one.
 
 In old code, a copy such as `replace(user)` does not get the fields that newer code has added. The
@@ -24,7 +24,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple, TypeAlias
 
 from dengine_sm._base.codec import encode
-from dengine_sm.application._doubts import Doubt, user_line
+from dengine_sm.application._code_warnings import WarningKind, user_line
 from dengine_sm.application._types.shapes import ChoiceShape, RecordShape, Shape
 
 Value: TypeAlias = tuple[str, str, bytes]
@@ -136,7 +136,7 @@ class Copies:
     def __init__(self) -> None:
         self.unindexed: list[tuple[RecordShape, dict[str, Any], bool]] = []
         """The data that was decoded (True) or encoded (False) since the last `_find`, in order."""
-        self.doubts: dict[tuple[Doubt, str], str] = {}
+        self.pending_warnings: dict[tuple[WarningKind, str], str] = {}
         """Those to raise if the command succeeds, each with its field; and the user's line."""
         self.error: NewerDataError | None = None
         """Fails the command when it ends, unless it has to run again."""
@@ -180,10 +180,10 @@ class Copies:
         self.unindexed.clear()
         return self._built.get(content := content_of(shape, new), (None, {content}))
 
-    def doubt(self, kind: Doubt, cls: str, key: str, line: str | None = None) -> None:
-        """Note a doubt about a field."""
-        if (found := (kind, f"{cls}.{key}")) not in self.doubts:
-            self.doubts[found] = user_line() if line is None else line
+    def note_warning(self, kind: WarningKind, cls: str, key: str, line: str | None = None) -> None:
+        """Note a warning about a field."""
+        if (found := (kind, f"{cls}.{key}")) not in self.pending_warnings:
+            self.pending_warnings[found] = user_line() if line is None else line
 
     def note_stored(self, cls: str) -> None:
         """Note that the command stores a record other than in a place for its origin."""
@@ -209,7 +209,7 @@ class Copies:
         for value in newer_values(shape, old) - newer_values(shape, new):
             # The class has this field, and only the caller does not.
             if has_read_old and new.get(value[1]) != shape.fills.get(value[1]):
-                self.doubt(Doubt.MAY_BE_DEFAULT, *value[:2])
+                self.note_warning(WarningKind.MAY_BE_DEFAULT, *value[:2])
             else:
                 self._at_stake[value] = "overwrites it with a value that the caller has not sent"
         now, was = dict(known_in(shape, new)), dict(known_in(shape, old))
@@ -221,7 +221,7 @@ class Copies:
             self._note_copy(original.values - own)
             if original.values != own:
                 cls, key, _ = min(original.values ^ own)
-                self.doubt(Doubt.MAY_BE_COPY, cls, key)
+                self.note_warning(WarningKind.MAY_BE_COPY, cls, key)
                 if original.content == content_of(shape, new):
                     self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
             return
@@ -230,7 +230,7 @@ class Copies:
         for trace in traces:
             for values in self._traced.get(trace, ()) if trace[1] in {"", *changed} else ():
                 if values != own:
-                    self.doubt(Doubt.MAY_BE_COPY, *min(values ^ own)[:2])
+                    self.note_warning(WarningKind.MAY_BE_COPY, *min(values ^ own)[:2])
                     self._note_copy(values - own if type(trace[2]) is int else frozenset())
                     break
 
@@ -244,7 +244,7 @@ class Copies:
             self._at_stake[value] = f"removes such a {value[0]}, and stores a copy of it"
 
     def require_kept(self, rows: Iterable[tuple[Shape, Any, Any]], *, can_wait: bool) -> None:
-        """Raise `NewerDataError` if the command has lost a value; note a doubt if it may have.
+        """Raise `NewerDataError` if the command has lost a value; note a warning if it may have.
 
         Args:
             rows: the shape, and the data before and after, of each row that may have changed.
@@ -274,30 +274,30 @@ class Copies:
             raise self.error
         for value in sorted(removed | displaced):
             if value in similar or value in self._resent:
-                kind = Doubt.MAY_BE_COPY if value in similar else Doubt.MAY_BE_RESENT
-                self.doubt(kind, *value[:2], self.lines.get(value[0], ""))
+                kind = WarningKind.MAY_BE_COPY if value in similar else WarningKind.MAY_BE_RESENT
+                self.note_warning(kind, *value[:2], self.lines.get(value[0], ""))
         self._note_copies_of_past()
         self._note_moved(balance)
 
     def _note_copies_of_past(self) -> None:
-        """Doubt each record that is stored in place of a similar one of the past."""
+        """Warn of each record that is stored in place of a similar one of the past."""
         originals = {trace: data for traces, data in self.put_back.values() for trace in traces}
         for shape, new in self._stored:
             equal = only_equal(content_of(shape, new))
             for trace in originals.keys() & {equal, *self._find(shape, new)[1]}:
-                kind = Doubt.EQUALS_PAST if trace == equal else Doubt.MAY_BE_COPY
+                kind = WarningKind.EQUALS_PAST if trace == equal else WarningKind.MAY_BE_COPY
                 for cls, key, _ in newer_values(shape, originals[trace]) - newer_values(shape, new):
-                    self.doubt(kind, cls, key, self.lines.get(cls, ""))
+                    self.note_warning(kind, cls, key, self.lines.get(cls, ""))
 
     def _note_moved(self, balance: Counter[Value]) -> None:
-        """Doubt each field that has fewer values: a copy may differ in every known field."""
+        """Warn of each field that has fewer values: a copy may differ in every known field."""
         fewer = Counter[tuple[str, str]]()
         for value, count in balance.items():
             fewer[value[:2]] += count
-        doubted = {field for _, field in self.doubts}
+        warned = {field for _, field in self.pending_warnings}
         for cls, key in sorted(+fewer):
-            if cls in self._untraced and f"{cls}.{key}" not in doubted:
-                self.doubt(Doubt.MAY_BE_MOVED, cls, key, self.lines[cls])
+            if cls in self._untraced and f"{cls}.{key}" not in warned:
+                self.note_warning(WarningKind.MAY_BE_MOVED, cls, key, self.lines[cls])
 
     def _note_resent(self, shape: Shape, old: Any, new: Any) -> None:
         """Put at stake the records that have left a row, and that the caller has sent again."""

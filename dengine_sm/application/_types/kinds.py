@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm.application._doubts import StrictError
+from dengine_sm.application._code_warnings import StrictError
 from dengine_sm.application._types.abstract import abstract_checker, concrete_repr, is_allowed
 from dengine_sm.application._types.base import (
     MAX_NESTING,

@@ -6,7 +6,7 @@ timer does. Their shapes follow the call, after its decimal and trace contexts, 
 
     [[shape of each argument], [[content of a possible copy, newer fields of its original], ...]]
 
-A copy does not get the fields. The node has a doubt if the command stores one without them.
+A copy does not get the fields. The node has a warning if the command stores one without them.
 An equal record that shares no object with the original may be new, so it only causes a warning.
 """
 

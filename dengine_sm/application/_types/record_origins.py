@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
-from dengine_sm.application._doubts import Doubt
+from dengine_sm.application._code_warnings import WarningKind
 from dengine_sm.application._types.copies import Copies, Trace, exact_traces, lost, newer_values
 from dengine_sm.application._types.generated import UNSET
 from dengine_sm.application._types.scalars import Codec
@@ -191,7 +191,7 @@ class Origins:
                 if is_fill or (cls, key, encode(new[key])) in self._defaults:
                     self.copies.error = lost(shape.name, key, "resets it to the default")
                 else:
-                    self.copies.doubt(Doubt.MAY_BE_DEFAULT, shape.name, key)
+                    self.copies.note_warning(WarningKind.MAY_BE_DEFAULT, shape.name, key)
 
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
         """Give an argument the missing fields of the record that it first overwrites."""

@@ -10,7 +10,7 @@ from typing import Any, get_origin
 
 import attrs
 
-from dengine_sm.application._doubts import Doubt, doubt
+from dengine_sm.application._code_warnings import WarningKind, warn_or_refuse
 from dengine_sm.application._types import generated, pydantic_support, records
 from dengine_sm.application._types.base import (
     Change,
@@ -152,11 +152,11 @@ class Structure(Type):
                 try:
                     fills[key] = self.encoded_default(name)
                     if merge.is_pending and self._new_default(name) != fills[key]:
-                        merge.doubts.append((Doubt.SHARED_DEFAULT, at))
+                        merge.code_warnings.append((WarningKind.SHARED_DEFAULT, at))
                 except Exception as exc:  # a factory may raise anything
                     merge.problems.append(f"{at}: is new, and stored values lack it: {exc}")
             elif merge.is_pending and isinstance(self, TypedKeys):
-                merge.doubts.append((Doubt.OMITTED_KEY, at))
+                merge.code_warnings.append((WarningKind.OMITTED_KEY, at))
         loosened = sorted(stored.fields.keys() & {*own.optional} - {*stored.optional})
         merge.changes += [Change("widen", place, f"makes {key} optional") for key in loosened]
         # A new field can lead back to `own`, and the values in it need the same fills and marks.
@@ -491,7 +491,7 @@ class Model(Structure):
                     try:
                         values[name] = pydantic_support.field_value(cls, name, extra[name])
                     except ValueError:  # 0.3.0 reads such a row, so it must stay readable
-                        doubt(Doubt.UNFIT_EXTRA, f"{self.name}.{name}")
+                        warn_or_refuse(WarningKind.UNFIT_EXTRA, f"{self.name}.{name}")
                         continue
                     unset.remove(name)
                 elif keys[name] != name:

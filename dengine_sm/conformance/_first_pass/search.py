@@ -73,10 +73,10 @@ class FirstPass:
         self.tally.states.update(hash(repr(state)) for state in diagnosis.states)
         self.tally.snapshots += history.steps.count(None)
         if diagnosis.states[1:] and not self._trial.is_key_value:
-            self._look_for_doubts(diagnosis)
+            self._look_for_warnings(diagnosis)
         return None
 
-    def _look_for_doubts(self, diagnosis: Diagnosis) -> None:
+    def _look_for_warnings(self, diagnosis: Diagnosis) -> None:
         """Warn of what is usually a mistake, although replicas agree."""
         rejected, log = diagnosis.still_rejections(), diagnosis.log
         blanked = [

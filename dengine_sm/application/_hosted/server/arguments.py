@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from dengine_sm.application import Operation
-from dengine_sm.application._doubts import StrictError
+from dengine_sm.application._code_warnings import StrictError
 from dengine_sm.application.text import (
     from_request,
     from_url_text,

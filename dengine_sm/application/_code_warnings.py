@@ -1,10 +1,10 @@
-"""Doubts: code that can run, but may not do what its author means.
+"""Warnings: code that can run, but may not do what its author means.
 
 Where the right result is known, the node gives it, and where data would be lost, it refuses the
-call. Everything else goes through `doubt`, which warns, or raises if the machine is strict. The
+call. Everything else goes through `warn_or_refuse`, which warns, or raises if the machine is strict. The
 warning goes to the log, so that `-W error` stops no program.
 
-The value of a `Doubt` is its message, which ends with the remedy. The manual's list of warnings is
+The value of a `WarningKind` is its message, which ends with the remedy. The manual's list of warnings is
 generated from the docstrings.
 """
 
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 from dengine_sm._base.log_once import warn_once
 
 
-class Doubt(Enum):
+class WarningKind(Enum):
     """The warnings about code that can run, but may not do what its author means.
 
     Such code runs, and logs one warning with your line and the remedy. For a command, the warning
@@ -248,19 +248,19 @@ class Doubt(Enum):
 
 
 class StrictError(TypeError):
-    """A machine with `strict=True` has met a doubt."""
+    """A machine with `strict=True` has met a warning."""
 
 
 class Code(Protocol):
-    """The user's code that a doubt is about."""
+    """The user's code that a warning is about."""
 
     @property
     def is_strict(self) -> bool:
-        """Whether its machine refuses doubts."""
+        """Whether its machine refuses warnings."""
 
     @property
     def function(self) -> Any:
-        """A command or query; a machine's class for a doubt about its definition; or None."""
+        """A command or query; a machine's class for a warning about its definition; or None."""
 
 
 class Definition(NamedTuple):
@@ -277,20 +277,22 @@ CALLED: ContextVar[Code] = ContextVar("called")
 _UNKNOWN = Definition(False, None)
 
 
-def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") -> None:
-    """Log a doubt once for each line of the user, or raise `StrictError` if the code is strict.
+def warn_or_refuse(
+    kind: WarningKind, *details: str, code: Code | None = None, line: str = ""
+) -> None:
+    """Log a warning once for each line of the user, or raise `StrictError` if the code is strict.
 
     Args:
-        kind: what is doubtful.
+        kind: which warning to give.
         *details: the names for its message. They hold no stored values, which would leak into logs.
         code: unless given, that which is being called, or else that which is running.
-        line: from `user_line`, if the doubt came up earlier.
+        line: from `user_line`, if the warning came up earlier.
     """
     code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
     function = code.function
     text = kind.text(*details, function=function)
     # Right code looks the same: it evicts one record for another, or builds an equal one again.
-    if code.is_strict and kind not in (Doubt.MAY_BE_MOVED, Doubt.EQUALS_PAST):
+    if code.is_strict and kind not in (WarningKind.MAY_BE_MOVED, WarningKind.EQUALS_PAST):
         raise StrictError(f"{line and f'{line}: '}{refusal(text)}")
     line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
     warn_once("dengine_sm.application", "%s%s", line and f"{line}: ", text, source=function)
@@ -307,7 +309,7 @@ def running_name() -> str:
 
 
 def refusal(text: str) -> str:
-    """Return the message with which a strict machine refuses a doubt."""
+    """Return the message with which a strict machine refuses a warning."""
     return f"{text} (refused because of strict=True)"
 
 

@@ -1,4 +1,4 @@
-"""Doubtful code runs with one warning that has the user's line, and a strict machine refuses it."""
+"""Suspect code runs with one warning that has the user's line, and a strict machine refuses it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from support.site import run, small_site
 
 from dengine_sm import CommandFailed, Machine, Part, connect
 from dengine_sm.application import SchemaError
-from dengine_sm.application._doubts import Doubt
+from dengine_sm.application._code_warnings import WarningKind
 
 SHOP = """
 import copy, pydantic
@@ -66,7 +66,7 @@ def shop(code, *, is_strict):
     return program(SHOP.format(code=code, is_strict=is_strict)).Shop
 
 
-DOUBTS = {
+WARNINGS = {
     "self.users[3] = self.named['a'] = User()": "one User object in two places, in users and named",
     "self.owner = self.users[1]": "one User object in two places, in users and owner",
     "self.orders.append(Order(self.users[1]))": "one User object in two places",
@@ -85,9 +85,9 @@ DOUBTS = {
 }
 
 
-@pytest.mark.parametrize("code", DOUBTS)
+@pytest.mark.parametrize("code", WARNINGS)
 @pytest.mark.filterwarnings("error")
-def test_a_doubt_is_logged_once_with_the_users_line(code, caplog):
+def test_a_warning_is_logged_once_with_the_users_line(code, caplog):
     cls = shop(code, is_strict=False)
     first = cls.go.function.__code__.co_firstlineno
 
@@ -95,16 +95,16 @@ def test_a_doubt_is_logged_once_with_the_users_line(code, caplog):
         cls().go()
 
     (message,) = caplog.messages
-    assert DOUBTS[code] in message
+    assert WARNINGS[code] in message
     assert message.startswith(f"program.py:{first if 'two places' in message else first + 2}: ")
 
 
-@pytest.mark.parametrize("code", DOUBTS)
-async def test_a_strict_machine_refuses_a_doubt_and_changes_nothing(code, tmp_path, caplog):
+@pytest.mark.parametrize("code", WARNINGS)
+async def test_a_strict_machine_refuses_a_warning_and_changes_nothing(code, tmp_path, caplog):
     cls = shop(code, is_strict=True)
 
     async with node_of(cls, tmp_path) as node:
-        with pytest.raises(CommandFailed, match=f"{re.escape(DOUBTS[code])}.*strict=True"):
+        with pytest.raises(CommandFailed, match=f"{re.escape(WARNINGS[code])}.*strict=True"):
             await node.execute(cls.go)
 
         assert await node.query(cls.sizes) == (2, 1)
@@ -125,7 +125,7 @@ async def test_a_strict_machine_refuses_a_doubt_and_changes_nothing(code, tmp_pa
         "self.documents[1] = self.documents[2] = 'text'",
     ],
 )
-def test_a_move_a_copy_and_an_immutable_value_are_no_doubt(code):
+def test_a_move_a_copy_and_an_immutable_value_are_no_warning(code):
     machine = shop(code, is_strict=True)()
 
     assert machine.go() is None
@@ -147,7 +147,7 @@ def test_a_subclass_inherits_strict_or_sets_it():
         type(Machine)("Wrong", (Machine,), {}, strict="yes")
 
 
-def test_a_strict_machine_refuses_a_doubt_of_its_first_state(tmp_path):
+def test_a_strict_machine_refuses_a_warning_of_its_first_state(tmp_path):
     class Grid(Machine, strict=True):
         rows: list[list[int]]
 
@@ -179,7 +179,7 @@ def test_a_strict_machine_refuses_a_cron_expression_with_seconds():
         program(source)
 
 
-async def test_a_strict_machine_refuses_a_doubtful_deploy(tmp_path):
+async def test_a_strict_machine_refuses_a_deploy_with_a_warning(tmp_path):
     token = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
     await run(small_site(), tmp_path, "self.users.add(User('ann'))")
 
@@ -190,8 +190,8 @@ async def test_a_strict_machine_refuses_a_doubtful_deploy(tmp_path):
     assert await run(small_site(STRICT, User=token), tmp_path, "pass", "len(self.users)") == "1"
 
 
-def test_each_doubt_has_a_description_for_the_manual():
-    body = ast.parse(inspect.getsource(Doubt)).body[0].body
+def test_each_warning_has_a_description_for_the_manual():
+    body = ast.parse(inspect.getsource(WarningKind)).body[0].body
 
     described = [
         member.targets[0].id
@@ -199,4 +199,4 @@ def test_each_doubt_has_a_description_for_the_manual():
         if isinstance(member, ast.Assign) and isinstance(below, ast.Expr)
     ]
 
-    assert described == [one.name for one in Doubt]
+    assert described == [one.name for one in WarningKind]
