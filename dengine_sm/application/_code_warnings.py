@@ -1,7 +1,7 @@
 """Warnings: code that can run, but may not do what its author means.
 
 Where the right result is known, the node gives it, and where data would be lost, it refuses the
-call. Everything else goes through `warn_or_refuse`, which warns, or raises if the machine is strict. The
+call. Everything else goes through `warn`, which warns, or raises if the machine is strict. The
 warning goes to the log, so that `-W error` stops no program.
 
 The value of a `WarningKind` is its message, which ends with the remedy. The manual's list of warnings is
@@ -277,9 +277,7 @@ CALLED: ContextVar[Code] = ContextVar("called")
 _UNKNOWN = Definition(False, None)
 
 
-def warn_or_refuse(
-    kind: WarningKind, *details: str, code: Code | None = None, line: str = ""
-) -> None:
+def warn(kind: WarningKind, *details: str, code: Code | None = None, line: str = "") -> None:
     """Log a warning once for each line of the user, or raise `StrictError` if the code is strict.
 
     Args:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, TypeAlias
 
-from dengine_sm.application._code_warnings import WarningKind, warn_or_refuse
+from dengine_sm.application._code_warnings import WarningKind, warn
 from dengine_sm.application._containers.layout import field_name
 from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.values import Collection, OneOf, Structure, Type
@@ -35,7 +35,7 @@ def check(held: Iterable[tuple[tuple[bytes, Any], Any]]) -> None:
         for one in found:
             if id(one) in fields:
                 places = " and ".join(dict.fromkeys([fields[id(one)], field_name(key)]))
-                warn_or_refuse(WarningKind.TWO_PLACES, type(one).__name__, f"in {places}")
+                warn(WarningKind.TWO_PLACES, type(one).__name__, f"in {places}")
                 break  # its parts are in two places too
             fields[id(one)] = field_name(key)
 

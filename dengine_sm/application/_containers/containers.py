@@ -32,7 +32,7 @@ from types import MappingProxyType
 from typing import Any, TypeAlias, TypeVar, cast
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._code_warnings import WarningKind, warn_or_refuse
+from dengine_sm.application._code_warnings import WarningKind, warn
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.btree import entries_in_leaf
 from dengine_sm.application._containers.labels import UNNAMED, WRONG_VALUE
@@ -627,7 +627,7 @@ class StateList(Container, MutableSequence[V]):
             yield self._values.unpack(self._present(row))
             at += 1
         if pinned and len(self) > at:
-            warn_or_refuse(WarningKind.GROWN_LIST, layout.field_name(self._key))
+            warn(WarningKind.GROWN_LIST, layout.field_name(self._key))
 
     def __setitem__(self, place: Any, value: Any) -> None:
         if not isinstance(place, slice):

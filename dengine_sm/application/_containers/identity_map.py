@@ -15,7 +15,7 @@ from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm.application._code_warnings import WarningKind, running_name, warn_or_refuse
+from dengine_sm.application._code_warnings import WarningKind, running_name, warn
 from dengine_sm.application._containers import aliases
 from dengine_sm.application._containers.change_detection import Watch
 from dengine_sm.application._containers.containers import (
@@ -222,7 +222,7 @@ class IdentityMap:
                 tracked = Tracked(tracked.value, row, tracked.column, tracked.save)
                 self.put((field, place), tracked)
         except (TypeError, ValueError):  # it may be right by the end of the command
-            warn_or_refuse(WarningKind.INVALID_ROW)
+            warn(WarningKind.INVALID_ROW)
             return False
         # An inherited index has no types, and only stored names as paths.
         orders = self.orders[field].values()

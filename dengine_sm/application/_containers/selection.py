@@ -9,7 +9,7 @@ from itertools import chain, islice
 from operator import index as as_index
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeAlias, TypeVar, overload
 
-from dengine_sm.application._code_warnings import WarningKind, warn_or_refuse
+from dengine_sm.application._code_warnings import WarningKind, warn
 from dengine_sm.application._containers.containers import COPIES
 from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.selection_views import (
@@ -129,9 +129,7 @@ class Selection(Rows, Generic[K, V]):
 
     def _warn_of_none(self) -> None:
         order = self._order
-        warn_or_refuse(
-            WarningKind.NONE_IN_RANGE, f"the index {order.label!r}" if order.name else "keys"
-        )
+        warn(WarningKind.NONE_IN_RANGE, f"the index {order.label!r}" if order.name else "keys")
 
     def _skip(self, reader: Reader, spans: Spans, most: int, reverse: bool) -> tuple[int, Spans]:
         """Skip up to `most` rows; return how many were skipped, and the spans of the others."""

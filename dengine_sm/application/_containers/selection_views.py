@@ -9,7 +9,7 @@ from enum import Enum, auto
 from itertools import islice
 from typing import Any, ClassVar, Generic, TypeVar, overload
 
-from dengine_sm.application._code_warnings import WarningKind, is_strict, warn_or_refuse
+from dengine_sm.application._code_warnings import WarningKind, is_strict, warn
 from dengine_sm.application._containers.containers import COPIES, StateList
 from dengine_sm.application._containers.table_reader import (
     ITEMS,
@@ -144,7 +144,7 @@ class _View(Rows, Generic[T]):
             if use is _NOT_YET:
                 self._use = _LOOP
         elif use is _LOOP:
-            warn_or_refuse(WarningKind.SECOND_LOOP, self._form)
+            warn(WarningKind.SECOND_LOOP, self._form)
             self._use = _ITERATOR
         loop: Iterator[T] = self._loop
         return loop

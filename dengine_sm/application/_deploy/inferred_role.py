@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect import loaded_code
 from dengine_sm._connect.inferred_service import Process, Service, Standing, warn_of_replacing
-from dengine_sm.application._code_warnings import Code, WarningKind, warn_or_refuse
+from dengine_sm.application._code_warnings import Code, WarningKind, warn
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.schema_agreement import Offer
 
@@ -162,7 +162,7 @@ class Role:
         """Warn of a command that runs outside the service, unless it has the deployed code."""
         service = self.recorded(row)
         if service.code and not service.has_code_of(self.own()):
-            warn_or_refuse(WarningKind.UNDEPLOYED_CODE, self._edits(service), code=command)
+            warn(WarningKind.UNDEPLOYED_CODE, self._edits(service), code=command)
 
     def _edits(self, service: Service) -> str:
         names = sorted(loaded_code.differences(self.own().code, service.code))

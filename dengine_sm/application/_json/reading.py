@@ -26,7 +26,7 @@ from uuid import UUID
 from dengine_sm._base import inputs
 from dengine_sm._base.json_text import SHELL, LimitError, Limits, dumps, loads
 from dengine_sm._base.points_in_time import date_of, datetime_of, time_of
-from dengine_sm.application._code_warnings import CALLED, WarningKind, first_line, warn_or_refuse
+from dengine_sm.application._code_warnings import CALLED, WarningKind, first_line, warn
 from dengine_sm.application._json import pydantic_rules, unions
 from dengine_sm.application._json.keys import keys_of, names_of
 from dengine_sm.application._json.pydantic_rules import Rules, rules_of
@@ -130,7 +130,7 @@ def _storable(type_: Type, read: Read, given: Any, union_warnings: UnionWarnings
         # No code of the user's is running. A refusal goes to the caller, who is not told the file.
         code = CALLED.get(None)
         line = first_line(code.function) if code and not code.is_strict else ""
-        warn_or_refuse(WarningKind.AMBIGUOUS_JSON, *map(str, members), line=line)
+        warn(WarningKind.AMBIGUOUS_JSON, *map(str, members), line=line)
     return value
 
 

@@ -14,7 +14,7 @@ from functools import cached_property, partial
 from types import MappingProxyType, ModuleType
 from typing import Any
 
-from dengine_sm.application._code_warnings import Definition, WarningKind, warn_or_refuse
+from dengine_sm.application._code_warnings import Definition, WarningKind, warn
 from dengine_sm.application._containers.indexes import Declared
 from dengine_sm.application._model.caches import ObservedProperty, observing
 from dengine_sm.application._model.definition import MachineClass
@@ -62,7 +62,7 @@ def _check_cached(name: str, is_exempt: bool, machine: Any, value: Any) -> None:
 def _warn_if_mutable(cls: MachineClass, name: str, value: Any) -> None:
     if _is_mutable(value):
         code = Definition(cls.__is_strict__, cls)
-        warn_or_refuse(WarningKind.UNSTORED_ATTRIBUTE, no_field(cls, name), code=code)
+        warn(WarningKind.UNSTORED_ATTRIBUTE, no_field(cls, name), code=code)
 
 
 def _is_mutable(value: Any) -> bool:

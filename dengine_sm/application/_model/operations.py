@@ -265,9 +265,7 @@ class Operation(Generic[M_contra, P, R_co]):
     def received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Sequence[Any]:
         """Return checked copies of all arguments, as if they had been sent; or raise TypeError."""
         copies = [*self.bind(args, kwargs)]
-        outer = (
-            None if self.has_exact_arguments else CALLED.set(self)
-        )  # exact ones raise no warning
+        outer = None if self.has_exact_arguments else CALLED.set(self)  # exact ones never warn
         try:
             for at, value in enumerate(copies):
                 if value is not self._defaults[at] or at in self.encoded_defaults:  # `int = None`

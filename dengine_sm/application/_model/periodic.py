@@ -18,7 +18,7 @@ from typing import Any, Literal, TypeVar
 import attrs
 
 from dengine_sm._base.codec import encode
-from dengine_sm.application._code_warnings import WarningKind, first_line, warn_or_refuse
+from dengine_sm.application._code_warnings import WarningKind, first_line, warn
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEDULES
 from dengine_sm.application._model import wall_clock
@@ -144,7 +144,7 @@ def check_schedules(machine: MachineClass) -> None:
         schedule = vars(call).get("schedule")
         if schedule and len(str(schedule.when).split()) == 6:
             runs, line = next_runs(schedule.when, schedule.zone), first_line(call.function)
-            warn_or_refuse(WarningKind.CRON_WITH_SECONDS, schedule.when, runs, code=call, line=line)
+            warn(WarningKind.CRON_WITH_SECONDS, schedule.when, runs, code=call, line=line)
 
 
 def in_force(rows: Overlay) -> dict[int, Schedule]:

@@ -8,13 +8,7 @@ from functools import cached_property, lru_cache
 from random import Random
 from typing import Any
 
-from dengine_sm.application._code_warnings import (
-    CALLED,
-    RUNNING,
-    Definition,
-    StrictError,
-    warn_or_refuse,
-)
+from dengine_sm.application._code_warnings import CALLED, RUNNING, Definition, StrictError, warn
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.assignment import Assignment, require_unchanged
 from dengine_sm.application._containers.containers import StateSet, collect, copied
@@ -221,7 +215,7 @@ class Scope:
         copies.require_kept(changed, can_wait=binding.waits_for_drop())
         try:
             for (kind, field), line in copies.pending_warnings.items():
-                warn_or_refuse(kind, field, code=self, line=line)
+                warn(kind, field, code=self, line=line)
         except StrictError as exc:  # a timer then waits for the code that has the field
             raise NewerDataError(str(exc)) from None
 

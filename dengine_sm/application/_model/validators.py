@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm.application._code_warnings import Code, StrictError, WarningKind, warn_or_refuse
+from dengine_sm.application._code_warnings import Code, StrictError, WarningKind, warn
 from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application.failures import Rejected
@@ -40,7 +40,7 @@ def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> No
     frames = [*walk_tb(error.__traceback__)]
     own = [f"{one.f_code.co_filename}:{line}" for one, line in frames if _is_users(one, cls)]
     name = type(error).__name__
-    warn_or_refuse(
+    warn(
         WarningKind.CRASHED_VALIDATOR,
         cls.__qualname__,
         name,

@@ -10,7 +10,7 @@ from typing import Any, get_origin
 
 import attrs
 
-from dengine_sm.application._code_warnings import WarningKind, warn_or_refuse
+from dengine_sm.application._code_warnings import WarningKind, warn
 from dengine_sm.application._types import generated, pydantic_support, records
 from dengine_sm.application._types.base import (
     Change,
@@ -491,7 +491,7 @@ class Model(Structure):
                     try:
                         values[name] = pydantic_support.field_value(cls, name, extra[name])
                     except ValueError:  # 0.3.0 reads such a row, so it must stay readable
-                        warn_or_refuse(WarningKind.UNFIT_EXTRA, f"{self.name}.{name}")
+                        warn(WarningKind.UNFIT_EXTRA, f"{self.name}.{name}")
                         continue
                     unset.remove(name)
                 elif keys[name] != name:

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
 from zoneinfo import ZoneInfo
 
-from dengine_sm.application._code_warnings import WarningKind, warn_or_refuse
+from dengine_sm.application._code_warnings import WarningKind, warn
 from dengine_sm.application._types.misfits import IS_REPLAYING
 
 FIXED: set[type] = {timezone}
@@ -43,7 +43,7 @@ def name_of(value: datetime, offset: timedelta) -> str:
         return named.key
     # A zone of pytz is bound to one offset, so only its namesake shows the summer time.
     if len({*_offsets_in(value.year, named or zone)}) > 1:
-        warn_or_refuse(WarningKind.UNNAMED_ZONE, type(zone).__qualname__)
+        warn(WarningKind.UNNAMED_ZONE, type(zone).__qualname__)
     return key  # another host may know it
 
 
