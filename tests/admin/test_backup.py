@@ -11,21 +11,15 @@ from pathlib import Path
 import pytest
 from support.cli import cli
 from support.damage import damages, lay_out, read_tree
-from support.nodes import node_on
+from support.nodes import node_on, put
 
 from dengine_sm._admin.restore import restore
 from dengine_sm._admin.verify import verify_directory
 from dengine_sm.cli import _exit_codes
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.node import Node
 from dengine_sm.node._directory import stored_by
 from dengine_sm.snapshots import verify_archive
-
-
-async def put(node: Node, start: int, count: int = 12) -> None:
-    for number in range(start, start + count):
-        await node.propose(encode_command(Put(b"%d" % number, b"x" * 300)))
 
 
 @pytest.fixture

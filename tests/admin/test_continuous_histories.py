@@ -10,7 +10,7 @@ from itertools import count
 from random import Random
 
 import pytest
-from admin.test_past import status
+from history.status import status
 from support import journal
 from support.cli import cli
 from support.effort import EFFORT

@@ -12,10 +12,11 @@ import sys
 from datetime import UTC, datetime
 
 import pytest
-from admin.test_past import files_in, status
 from backup.clock import virtual_clocks
+from history.status import status
 from support.cli import cli
 from support.counter import InMemory
+from support.directory_contents import files_in
 from support.journal import Journal
 from support.polling import until, until_async
 

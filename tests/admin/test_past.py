@@ -6,14 +6,16 @@ import asyncio
 import json
 import os
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import attrs
 import pytest
+from history.status import status
 from support.applications import Inventory, config_of, program
 from support.cli import cli
+from support.directory_contents import files_in
 from support.polling import until
 from support.site import site
 
@@ -24,16 +26,6 @@ from dengine_sm.kv import Put, encode_command
 
 SITE = site()
 DAY_S = 86_400
-
-
-def status(directory):
-    return json.loads(cli("status", "--json", "--target", directory).stdout)
-
-
-def files_in(directory):
-    while True:
-        with suppress(FileNotFoundError):  # a running node has renamed or deleted a listed file
-            return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,11 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from admin.test_purge import ENGINES
 from support.cli import cli
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.effort import EFFORT
 from support.etcd import run_etcd
+from support.nodes import ENGINES
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.site import site, version_2
 from support.variants import spread

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import attrs
 import pytest
-from admin.test_past import files_in
 from conformance.stores import Unsynced
 from support.applications import builder, config_of, python
 from support.cli import cli
-from support.nodes import BACKENDS
+from support.directory_contents import files_in
+from support.nodes import ENGINES
 from support.polling import until
 from support.site import site
 from support.variants import usually
@@ -39,7 +39,6 @@ ECHO = (
 )
 SITE = site(*EDITS, ECHO)
 UNCOMPRESSED = {"rocksdb": {"compression": "none"}}
-ENGINES = [one for one in BACKENDS if one not in ("journal", "memory")]
 
 
 def holders(directory):

@@ -15,10 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin.test_backup import put
 from support.cli import cli
 from support.etcd import run_etcd
-from support.nodes import node_on
+from support.nodes import node_on, put
 from support.polling import until
 
 from dengine_sm._admin.restore import restore

@@ -5,9 +5,9 @@ import json
 import re
 
 import pytest
-from admin.test_past import files_in
 from support.cli import cli
 from support.counter import InMemory, OnDisk
+from support.directory_contents import files_in
 from support.journal import Journal
 
 from dengine_sm import NodeBuilder, NodeConfig, connect

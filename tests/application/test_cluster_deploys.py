@@ -9,10 +9,11 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
-from support.applications import application_of, program, rows_of
+from application.cluster_releases import cluster as cluster
+from application.cluster_releases import release, state_of, tasks_of, with_task
+from support.applications import rows_of
 from support.deploys import seeds
 from support.polling import until_async
-from support.shared_nodes import Cluster
 
 from dengine_sm import DeployPending, ManualClock, Rejected
 from dengine_sm._base.codec import encode
@@ -26,57 +27,14 @@ from dengine_sm.application._tasks import scheduler, workers
 from dengine_sm.client import Client
 from dengine_sm.node._session import until_deployed
 from dengine_sm.server import NodeServer
-from dengine_sm.storage._overlay import Overlay
 
 pytestmark = pytest.mark.slow
-
-
-def release(*, fields=(), indexes=(), body="", bases=""):
-    """Return a program whose users have some more fields; `put` writes a number to each."""
-    return program(f"""
-        from dengine_sm import DeployPending, after_commit, every, task
-
-        @dataclasses.dataclass
-        class User:
-            name: str
-            {"; ".join(f"{one}: int = 0" for one in fields)}
-
-        class Site(Machine{bases}):
-            users: Table[int, User] = table(indexes={[*indexes]})
-
-            @command
-            def put(self, id: int, name: str, number: int = 0) -> None:
-                self.users[id] = User(name, *[number] * {len(fields)})
-
-            @command
-            def save(self, id: int, user: User) -> None:
-                self.users[id] = user
-
-            @query
-            def all(self) -> dict[int, User]:
-                return dict(self.users.items())
-
-            @query
-            def find(self, index: str, value: int | str) -> list[int]:
-                return [*self.users.index(index).find(value).keys()]
-        {body}
-    """)
-
-
-def state_of(node):
-    return application_of(node).state
 
 
 async def indexes_in(node):
     await node._core.reads.barrier()
     state = state_of(node)
     return {*state.bind(state.rows).stored["fields"]["users"]["indexes"]}
-
-
-@pytest.fixture
-async def cluster(tmp_path):
-    async with Cluster(tmp_path) as cluster:
-        yield cluster
 
 
 @pytest.mark.parametrize("seed", seeds(1))
@@ -241,29 +199,6 @@ async def test_old_code_leaves_a_timer_to_a_node_that_knows_it(cluster):
     await waiting
 
     assert (await ahead.query(new.all))[0].name == "tick"
-
-
-def with_task(name, code="pass", options=""):
-    """Return a program whose command `order` schedules a task, which notes its calls in `RUNS`."""
-    body = f"""
-            @command
-            def order(self, numbers: list[int]) -> None:
-                for number in numbers:
-                    after_commit({name}, number)
-
-        import threading
-        RUNS, GO_ON = [], threading.Event()
-
-        @task({options})
-        def {name}(number: int) -> None:
-            RUNS.append(number)
-            {code}
-    """
-    return release(body=body)
-
-
-def tasks_of(node):
-    return Tasks(Overlay(state_of(node).rows))
 
 
 async def test_a_busy_runner_hands_over_a_task_that_it_does_not_know(cluster, monkeypatch):

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Annotated
 
 import pytest
-from releases.processes import Release
+from releases.processes import unpacked
 from support.applications import application_of, builder, node_of, program, rows_of
 from support.cli import cli, cli_json
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -420,11 +420,6 @@ def test_a_crash_and_the_status_read_the_same_however_many_have_crashed(monkeypa
         return len(keys)
 
     assert reads(1000) == reads(10)
-
-
-def unpacked(tmp_path, commit):
-    """Return an earlier release from a directory that tests share, so that it is compiled once."""
-    return Release.from_history(tmp_path.with_name(f"release-{commit}"), commit)
 
 
 def look_with(release, source, location, *calls):

@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from uuid import UUID
 
 import pytest
-from application.test_index_builds import contents
+from application.deploy.changed_rows import contents
 from support.applications import application_of, builder, node_of, program, rows_of
 from support.polling import until_result
 from support.site import USERS_ONLY, prepared, run, site, small_site, source, version_2

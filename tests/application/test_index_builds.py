@@ -4,38 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import random
-import threading
 
 import pytest
+from application.deploy.changed_rows import contents
 from support.applications import application_of, node_of, rows_of
 from support.effort import EFFORT
+from support.index_builds import FILL, UNIQUE
+from support.index_builds import gate as gate
 from support.polling import until_async
 from support.shared_nodes import Cluster
 from support.site import site, small_site
 
 from dengine_sm import DeployPending, UniqueViolation
 from dengine_sm.application import SchemaError
-from dengine_sm.application._containers.btree import Tree, entries_in_leaf
-from dengine_sm.application._containers.layout import CHECKS, ITEMS
-from dengine_sm.application._deploy import coordinator, dry_run
+from dengine_sm.application._containers.btree import Tree
+from dengine_sm.application._containers.layout import CHECKS
+from dengine_sm.application._deploy import coordinator
 from dengine_sm.application._deploy.dry_run import Rehearsal
-from dengine_sm.application._deploy.progress import CheckProgress
 from dengine_sm.application._model.migration import Target
 
-UNIQUE = "table()", "table(unique=['name'])"
 DROP = ("(Machine)", "(Machine, dropped=['queue'])"), ("queue: list[User]", "")
-FILL = "for n in range(50): self.users[n] = User(f'user {n}')"
-
-
-def contents(changes):
-    """Return the rows of a deploy, with the entries of each tree in place of its pages."""
-    found = {}
-    for key, row in changes.items():
-        if key.startswith(ITEMS) and key[-9:-8] == b"o":
-            found[key[:-9]] = sorted([*found.get(key[:-9], ()), *entries_in_leaf(row)])
-        else:
-            found[key] = row
-    return found
 
 
 def outcome(rehearsal, rows):
@@ -43,37 +31,6 @@ def outcome(rehearsal, rows):
         return contents(rehearsal.changes(rows, Target(1)))
     except SchemaError as exc:
         return exc.problems
-
-
-class Gate:
-    """Holds each check of a whole table at its tenth row, and counts the rows that are checked."""
-
-    def __init__(self, monkeypatch):
-        self.is_reached, self.is_open, self.checked = threading.Event(), threading.Event(), []
-        report, check = CheckProgress.__call__, dry_run._Scan._check
-
-        def held(progress, *args):
-            report(progress, *args)
-            self.is_reached.set()
-            assert self.is_open.wait(30)
-
-        monkeypatch.setattr(dry_run, "_REPORTED_ROWS", 10)
-        monkeypatch.setattr(dry_run, "_SHORT_ROUND_S", 0)
-        monkeypatch.setattr(CheckProgress, "__call__", held)
-        monkeypatch.setattr(
-            dry_run._Scan, "_check", lambda *args: self.checked.append(args[1]) or check(*args)
-        )
-        for module in (
-            "application._deploy.coordinator",
-            "application._hosted.connect.preparation",
-        ):
-            monkeypatch.setattr(f"dengine_sm.{module}.SHOW_S", 0.01)
-
-
-@pytest.fixture
-def gate(monkeypatch):
-    yield (gate := Gate(monkeypatch))
-    gate.is_open.set()
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, nullcontext
 from types import SimpleNamespace
 
 import pytest
-from application.test_cluster_deploys import cluster, state_of, tasks_of, with_task  # noqa: F401
+from application.cluster_releases import cluster, state_of, tasks_of, with_task  # noqa: F401
 from support.logs import PLACES, LogServer
 from support.polling import until_async
 

@@ -10,9 +10,8 @@ from contextlib import contextmanager
 from uuid import uuid4
 
 import pytest
-from application.test_crashed_timers import unpacked
 from releases.data.game import Game, attempts
-from releases.processes import Release
+from releases.processes import Release, unpacked
 from support.applications import application_of
 from support.polling import until, until_async
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture

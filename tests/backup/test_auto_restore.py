@@ -10,14 +10,23 @@ import sys
 import threading
 from pathlib import Path
 
-import attrs
 import pytest
 from backup.clock import virtual_clocks
+from backup.takeovers import (
+    Shop,
+    before_branch,
+    branches,
+    count_up,
+    file_for,
+    life,
+    node_on,
+    plain_node_on,
+)
 from support import counter
 from support.cli import cli, cli_async, cli_json
 from support.polling import until, until_async
 
-from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect, query
+from dengine_sm import Machine, Table, connect
 from dengine_sm._backup import layout
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._backup.takeover import Takeover
@@ -36,18 +45,6 @@ from dengine_sm.node._internal import core_of
 slow = pytest.mark.slow
 
 
-class Shop(Machine):
-    orders: Table[int, str]
-
-    @command
-    def place(self, item: str) -> int:
-        return self.orders.add(item)
-
-    @query
-    def count(self) -> int:
-        return len(self.orders)
-
-
 class Second(counter.InMemory):
     snapshot_format = "counter/2"
     readable_formats = ("counter/1",)
@@ -57,7 +54,7 @@ WORKER = """
 import logging, os, signal, sys
 from dengine_sm import connect
 from dengine_sm._backup import layout
-from backup.test_auto_restore import Shop
+from backup.takeovers import Shop
 
 logging.basicConfig()
 if sys.argv[2:]:  # it is killed after it has created so many records of branches
@@ -84,46 +81,11 @@ def clocks(tmp_path, monkeypatch):
         yield clocks
 
 
-def config_of(data, target="backup", **node):
-    section = BackupSection(target, auto_restore=True)
-    return NodeConfig(NodeSection(data_dir=Path(data), **node), backup=section)
-
-
-def node_on(data, machine=counter.InMemory, **changes):
-    return NodeBuilder(attrs.evolve(config_of(data), **changes)).state_machine(machine).build()
-
-
-def plain_node_on(data):
-    return node_on(data, backup=BackupSection("backup"))
-
-
-def file_for(data):
-    text = f'node.data_dir = "{data}"\nserver.enabled = false\n'
-    (path := Path(f"{data}.toml")).write_text(
-        f'{text}[backup]\ntarget = "backup"\nauto_restore = true\n'
-    )
-    return path
-
-
 def worker(*arguments):
     environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
     words = [sys.executable, "-c", WORKER, *map(str, arguments)]
     pipe = subprocess.PIPE
     return subprocess.Popen(words, env=environ, stdout=pipe, stderr=pipe, text=True)
-
-
-async def count_up(node):
-    return int((await node.propose(b"one more")).value)
-
-
-async def life(node, commands=1):
-    """Run a node, and return the number of commands that its state has seen."""
-    async with node:
-        return [await count_up(node) for _ in range(commands)][-1]
-
-
-def branches():
-    return [*layout.list_branches(DirectoryTarget(Path("backup")))]
 
 
 def files_in(directory):
@@ -284,18 +246,6 @@ async def test_a_directory_that_was_displaced_while_it_was_stopped_does_not_star
 
     with pytest.raises(CommitLogError, match="has lost its backup"):
         await node_on("old").start()
-
-
-def before_branch(monkeypatch, number, work):
-    """Await something on this loop, right before a takeover first creates a certain record."""
-    loop, original, left = asyncio.get_running_loop(), Takeover._open_branch, [work]
-
-    def open_branch(self, *arguments):
-        if arguments[0] == number and left:
-            asyncio.run_coroutine_threadsafe(left.pop()(), loop).result()
-        original(self, *arguments)
-
-    monkeypatch.setattr(Takeover, "_open_branch", open_branch)
 
 
 async def test_what_the_old_instance_ships_during_the_restore_is_kept(monkeypatch):

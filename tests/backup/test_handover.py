@@ -14,7 +14,7 @@ from subprocess import PIPE
 import attrs
 import pytest
 from backup.clock import virtual_clocks
-from backup.test_auto_restore import (
+from backup.takeovers import (
     Shop,
     before_branch,
     branches,

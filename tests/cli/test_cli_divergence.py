@@ -3,10 +3,10 @@
 import uuid
 
 import pytest
-from conformance.test_optional import Tally
 from support.cli import cli_async
 from support.polling import until_async
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.tallies import Tally
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, command
 from dengine_sm.config import LogSection, NodeSection

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import click
 import pytest
-from admin.test_past import files_in
 from support.applications import config_of
 from support.cli import cli, cli_async, cli_json
 from support.departures import prompt_departures  # noqa: F401 - a fixture
+from support.directory_contents import files_in
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.variants import usually
 

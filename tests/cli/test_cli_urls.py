@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import runpy
 import subprocess
 import sys
 import uuid
@@ -13,14 +12,16 @@ from pathlib import Path
 from typing import Annotated
 
 import pytest
-from admin.test_past import files_in
+from cli.log_urls import any_url as any_url
+from cli.log_urls import no_wait as no_wait
+from cli.log_urls import usually_on
 from support.cli import cli
 from support.counter import InMemory
 from support.departures import prompt_departures  # noqa: F401 - a fixture
-from support.etcd import run_etcd
+from support.directory_contents import files_in
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
-from support.variants import spread, usually
+from support.variants import spread
 
 from dengine_sm import (
     DEngineError,
@@ -44,7 +45,6 @@ from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._snapshotter import Snapshotter
 
-LOCAL_CLUSTER = Path(__file__).parents[2] / "examples/three_nodes/local_cluster.py"
 PASSWORD = "hunter2"
 CLUB = "--machine", f"{__name__}:Club"
 COUNTER = "--machine", "support.counter:InMemory"
@@ -119,12 +119,6 @@ def files_with(text, *roots):
 def _on_a_laptop(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "laptop"))
-
-
-@pytest.fixture
-def no_wait(monkeypatch):
-    """Spare a move the seconds for which nodes that have stopped count as live."""
-    monkeypatch.setattr(move.OnServers, "nodes", lambda _: [])
 
 
 @pytest.fixture
@@ -304,30 +298,6 @@ def test_a_purge_asks_for_the_code_while_values_wait_for_a_conversion(data, url,
     assert (status["machine"]["converting"], status["shared_log"]["nodes"]) == (["members"], [])
 
     assert "add --machine" in cli("purge", "--yes", "--target", url, code=5).stderr
-
-
-LOGS = "postgres", "etcd", "nats"
-
-
-def usually_on(log):
-    return pytest.mark.parametrize("any_url", usually(LOGS, log), indirect=True)
-
-
-@pytest.fixture(params=LOGS)
-def any_url(request, tmp_path):
-    if request.param == "postgres":
-        yield request.getfixturevalue("url")
-    elif request.param == "etcd":
-        request.getfixturevalue("no_wait")
-        with run_etcd(tmp_path / "etcd") as address:
-            yield f"etcd://{address}/club"
-    else:
-        local = pytest.importorskip("dengine_sm_nats._local")
-        port = runpy.run_path(str(LOCAL_CLUSTER))["free_ports"]()
-        with local.start_server(local.configure_server(tmp_path, 0, 1, port)) as server:
-            monitoring = f"http://127.0.0.1:{port + 20}"
-            yield f"nats://127.0.0.1:{port + 10}/club?replicas=1&monitoring={monitoring}"
-            server.kill()
 
 
 @pytest.mark.slow

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Annotated
 
 import pytest
-from admin.test_past import files_in
-from cli.test_cli_urls import any_url, no_wait, usually_on  # noqa: F401 - fixtures
+from cli.log_urls import any_url, no_wait, usually_on  # noqa: F401 - fixtures
 from releases.data.read_1602308 import unpack
 from support.cli import cli
 from support.departures import prompt_departures  # noqa: F401 - a fixture
+from support.directory_contents import files_in
 from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture

@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 from cluster.linearizability import Operation, first_contradiction
 from support.effort import EFFORT
-
-from dengine_sm import ConfigError
+from support.logs import skip_without_servers
 
 FAULTS = {
     ("key", "etcd"): "kill-leader partition-servers wipe-node kill-node",
@@ -22,15 +21,6 @@ FAULTS = {
 }
 REPEATS = ("key", "nats"), ("application", "postgres")
 """The other runs have each log, both workloads, and the faults of these."""
-
-
-def skip_without_servers(log):
-    plugin = pytest.importorskip(f"dengine_sm_{log}._local")
-    if log != "nats":
-        try:
-            plugin.program() if log == "etcd" else plugin.programs()
-        except ConfigError as exc:
-            pytest.skip(str(exc))
 
 
 @pytest.mark.slow

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from cluster.namespaces import ISOLATED, why_unavailable
-from cluster.test_faults import skip_without_servers
 from support.effort import EFFORT
+from support.logs import skip_without_servers
 
 LOGS = ["postgres"] if EFFORT == 1 else ["postgres", "etcd", "nats"]
 """The kit's check of STORE-12 also cuts each log's connections, with a proxy."""

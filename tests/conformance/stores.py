@@ -557,3 +557,11 @@ class DeniesALostAnswer(Remote):
             return await super().append(*arguments)
         except StoreUnavailableError as exc:
             raise CommitLogError(str(exc)) from exc
+
+
+def install(directory, code=PLUGIN):
+    info = directory / "sqlite_log-1.0.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: sqlite-log\nVersion: 1.0\n")
+    (info / "entry_points.txt").write_text("[dengine_sm]\nsqlite-log = sqlite_log\n")
+    (directory / "sqlite_log.py").write_text(code)

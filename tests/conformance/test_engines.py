@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from conformance import broken_engines, engines
 from conformance.broken_engines import BROKEN_ENGINES, PARTS, NeverOpensAfterAPowerFailure
+from conformance.command_lines import run as run_command
 from conformance.engines import subject_of
-from conformance.test_doors import run as run_command
 from conformance.trials import ShortTrial
 
 from dengine_sm import Backend

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from conformance import ordinary
-from conformance.test_doors import run, run_here
+from conformance.command_lines import run, run_here
 from support.effort import EFFORT
 from support.variants import with_repeats
 

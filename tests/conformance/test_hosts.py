@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+from conformance.command_lines import run, run_here
 from conformance.stores import Unsynced, template_of
-from conformance.test_doors import run, run_here
 from support.cli import cli
 
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError

@@ -2,7 +2,7 @@
 
 import attrs
 import pytest
-from conformance.test_reloads import after
+from conformance.trials import after
 from hypothesis.strategies import sampled_from
 
 from dengine_sm import Survives

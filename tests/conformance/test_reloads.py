@@ -7,7 +7,8 @@ import re
 
 import pytest
 from conformance import lives, versions
-from conformance.test_doors import install, run, run_here
+from conformance.command_lines import install, run, run_here
+from conformance.trials import after
 from support.variants import with_repeats
 
 from dengine_sm import connect
@@ -16,7 +17,6 @@ from dengine_sm.conformance._checks.upgrades import check_readable_formats
 from dengine_sm.conformance._fuzz.hash_seeds import vary_the_hash_seed
 from dengine_sm.conformance._fuzz.reloads import reload_and_probe
 from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
 
 UPGRADES = {one.__name__: one for one in versions.UPGRADES}
 REPEATS = """
@@ -44,17 +44,6 @@ class TestMine(StateMachineTests):
     def open_state_machine(self):
         return ConvertsToTuples
 """
-
-
-def after(part, subject, root, **arguments):
-    """Run one part of a check; return its findings, and what it has left out."""
-    root.mkdir(exist_ok=True)
-    trial = Trial(subject, "quick", root, **arguments)
-    try:
-        part(trial)
-    finally:
-        trial.close()
-    return [*trial.findings.values()], [one["what"] for _, one in trial.properties]
 
 
 def upgrade(cls, root, *earlier):

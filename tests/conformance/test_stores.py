@@ -12,6 +12,7 @@ import threading
 from contextlib import closing, suppress
 
 import pytest
+from conformance.command_lines import run, run_here
 from conformance.stores import (
     BROKEN,
     PAGE,
@@ -22,8 +23,8 @@ from conformance.stores import (
     Remote,
     Unsynced,
     block_with,
+    install,
 )
-from conformance.test_doors import run, run_here
 from support.polling import skip_time, until_async
 
 from dengine_sm import ConfigError
@@ -99,14 +100,6 @@ def cut_until(monkeypatch, trial, condition):
         return until_async(condition) if delay_s == trial.cut_s else sleep(delay_s, *result)
 
     monkeypatch.setattr(asyncio, "sleep", wait)
-
-
-def install(directory, code=PLUGIN):
-    info = directory / "sqlite_log-1.0.dist-info"
-    info.mkdir()
-    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: sqlite-log\nVersion: 1.0\n")
-    (info / "entry_points.txt").write_text("[dengine_sm]\nsqlite-log = sqlite_log\n")
-    (directory / "sqlite_log.py").write_text(code)
 
 
 @pytest.mark.slow

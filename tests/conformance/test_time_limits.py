@@ -8,9 +8,9 @@ from contextlib import closing
 from threading import Event
 
 import pytest
-from conformance import test_stores
+from conformance import stores
+from conformance.command_lines import install, run
 from conformance.stores import PLUGIN
-from conformance.test_doors import install, run
 
 from dengine_sm.conformance._harness.fork_server import ForkServer, ProcessFailedError
 
@@ -100,7 +100,7 @@ def test_a_check_may_take_longer_than_the_limit(tmp_path):
 def test_a_call_that_hangs_is_named_and_the_run_has_a_summary(tmp_path, call):
     target, selection = "mine", "apply_1"
     if call == "trim":
-        test_stores.install(tmp_path, PLUGIN + STORE)
+        stores.install(tmp_path, PLUGIN + STORE)
         target, selection = "--log sqlite-log --option 'path={scratch}'", "store_6"
     elif call == "Mine.add":
         (tmp_path / "mine.py").write_text(MACHINE)

@@ -52,3 +52,14 @@ class ShortTrial(Trial):
         text = failure_text("", [*self.findings.values()], "")
         if EFFORT == 1 and self.findings and re.search(self._expected, text):
             pytest.skip("found")  # a check that has findings fails even if it is skipped
+
+
+def after(part, subject, root, **arguments):
+    """Run one part of a check; return its findings, and what it has left out."""
+    root.mkdir(exist_ok=True)
+    trial = Trial(subject, "quick", root, **arguments)
+    try:
+        part(trial)
+    finally:
+        trial.close()
+    return [*trial.findings.values()], [one["what"] for _, one in trial.properties]

@@ -6,9 +6,9 @@ import uuid
 from contextlib import ExitStack
 
 import pytest
-from cluster.test_faults import skip_without_servers
 from releases.processes import Release
 from support.etcd import run_etcd
+from support.logs import skip_without_servers
 from support.polling import until
 from support.ports import reserved_ports
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture

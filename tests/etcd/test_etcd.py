@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from etcd.calls import EVERYTHING, METHODS, Client, fill
 from support.disk import Disk
 from support.polling import until_async
 
@@ -19,17 +20,11 @@ from dengine_sm.client import Client as OwnClient
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.etcd import _feed as feed
 from dengine_sm.etcd import _services
-from dengine_sm.etcd.messages import SERVICES, pb
+from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import _execution, _reads
-from dengine_sm.kv._commands import encode_put, is_in_range
+from dengine_sm.kv._commands import is_in_range
 from dengine_sm.rpc import Channel, ClientCall, RpcError, Status
 from dengine_sm.server import NodeServer
-
-METHODS = {
-    method.name: (f"/{service.full_name}/{method.name}", method.output_type.name)
-    for service in SERVICES
-    for method in service.methods
-}
 
 
 @pytest.fixture
@@ -42,23 +37,6 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
 async def server(node: Node) -> AsyncIterator[NodeServer]:
     async with NodeServer(node) as server:
         yield server
-
-
-class Client:
-    """Calls etcd's methods by name."""
-
-    def __init__(self, channel: Channel) -> None:
-        self.channel = channel
-
-    async def __call__(self, name: str, request: Any) -> Any:
-        path, answer = METHODS[name]
-        return getattr(pb, answer).FromString(
-            await self.channel.call(path, request.SerializeToString())
-        )
-
-    async def put(self, key: bytes, value: bytes = b"") -> int:
-        answer = await self("Put", pb.PutRequest(key=key, value=value))
-        return int(answer.header.revision)
 
 
 @pytest.fixture
@@ -391,12 +369,7 @@ async def test_a_range_is_complete_or_refused(node: Node) -> None:
             assert (await client("HashKV", past)).hash == hashed.hash
 
 
-EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 NO_SPACE = r"^RESOURCE_EXHAUSTED: etcdserver: mvcc: database space exceeded$"
-
-
-async def fill(node: Node, count: int, size: int) -> None:
-    await node.propose_many([encode_put(b"%04d" % number, bytes(size)) for number in range(count)])
 
 
 @pytest.fixture

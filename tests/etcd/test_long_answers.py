@@ -9,7 +9,7 @@ import threading
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
-from etcd.test_etcd import EVERYTHING, METHODS, Client, fill
+from etcd.calls import EVERYTHING, METHODS, Client, fill
 from google.protobuf.json_format import MessageToDict, ParseDict
 from support.nodes import node_on
 from support.polling import until_async

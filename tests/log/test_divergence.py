@@ -4,8 +4,8 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 from conformance.stores import Unsynced
-from conformance.test_optional import Tally
 from support.polling import until_async
+from support.tallies import Tally
 
 from dengine_sm import DEngineError, NodeBuilder, NodeConfig, StateDivergenceError
 from dengine_sm.config import NodeSection

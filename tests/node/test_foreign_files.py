@@ -9,10 +9,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from admin.test_backup import put
 from support.cli import cli
 from support.damage import lay_out
-from support.nodes import node_on
+from support.nodes import node_on, put
 
 from dengine_sm._admin.restore import restore
 from dengine_sm._admin.verify import verify_directory

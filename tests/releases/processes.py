@@ -115,3 +115,8 @@ class NodeProcess:
         """Wait until it has ended by itself with an error; return its output."""
         assert self._process.wait(_PATIENCE_S) != 0
         return self._log.read_text()
+
+
+def unpacked(tmp_path, commit):
+    """Return an earlier release from a directory that tests share, so that it is compiled once."""
+    return Release.from_history(tmp_path.with_name(f"release-{commit}"), commit)

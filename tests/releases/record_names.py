@@ -12,7 +12,7 @@ import re
 import sys
 from pathlib import Path
 
-from test_api import describe, members, resolve
+from api_lines import describe, members, resolve
 
 HERE = Path(__file__).parent
 MANUAL = "README.md", "docs/**/*.md", "plugins/*/README.md", "examples/**/*.py", "**/*.tmpl"

@@ -1,10 +1,10 @@
 """Machines and commands that release 0.4.0 ran, or kept from losing a field."""
 
 import pytest
-from application.test_rolled_back_code import CREDITS, STRICT, releases, send
 from node.test_loader import Plain
 from node.test_loader_advice import ported
 from support.applications import node_of, program
+from support.newer_fields import CREDITS, STRICT, releases, send
 from support.site import run
 
 from dengine_sm import (

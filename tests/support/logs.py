@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from dengine_sm import ConfigError
 from support.etcd import run_etcd
 from support.ports import free_port
 from support.postgres import new_server, skip_without_postgres
@@ -76,3 +77,12 @@ PLACES = [
     *(pytest.param(one, marks=[pytest.mark.slow, pytest.mark.exhaustive]) for one in LOGS),
 ]
 """The names for `location`, where a shared log only repeats what a directory shows."""
+
+
+def skip_without_servers(log):
+    plugin = pytest.importorskip(f"dengine_sm_{log}._local")
+    if log != "nats":
+        try:
+            plugin.program() if log == "etcd" else plugin.programs()
+        except ConfigError as exc:
+            pytest.skip(str(exc))

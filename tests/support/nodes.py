@@ -14,7 +14,7 @@ from dengine_sm._loader.load import backend_source
 from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
 from dengine_sm.contract import Survives
-from dengine_sm.kv import Engine, KeyValueStateMachine
+from dengine_sm.kv import Engine, KeyValueStateMachine, Put, encode_command
 from dengine_sm.log._embedded.writer import FileLog, FileLogOptions
 from dengine_sm.node import Node
 from dengine_sm.plugins import Backend, installed
@@ -96,6 +96,7 @@ class JournalEngine(Engine):
 
 OURS = ("file", "lmdb", "rocksdb", "sqlite")
 BACKENDS = ["journal", *(one.name for one in installed(Backend) if one.plug and one.name in OURS)]
+ENGINES = [one for one in BACKENDS if one not in ("journal", "memory")]
 
 
 def _journal(directory: Path) -> KeyValueStateMachine:
@@ -126,3 +127,9 @@ def node_on(
     log = FileLog(directory / "log", FileLogOptions(segment_bytes=4096))
     source = source_of(backend) if isinstance(backend, str) else backend
     return Node(source, log, config, clock or SystemClock())
+
+
+async def put(node: Node, start: int, count: int = 12) -> None:
+    """Write consecutive numbers as keys, with one log entry for each."""
+    for number in range(start, start + count):
+        await node.propose(encode_command(Put(b"%d" % number, b"x" * 300)))
