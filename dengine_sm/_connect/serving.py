@@ -215,7 +215,7 @@ class NodeRunner:
         membership.enter()
         membership.count()  # removes the files of dead processes
         self._pass_on_replay(node)
-        log = core_of(node).log_abilities.stored_retention
+        log = core_of(node).log_abilities.cluster
         if log is not None and is_cache(node.config):
             await stack.enter_async_context(SharedRetention(directory, log))
         # The node holds the lock now, so any socket file is that of a dead host.

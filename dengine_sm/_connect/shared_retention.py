@@ -13,7 +13,7 @@ from dengine_sm._base.ticks import until_tick
 from dengine_sm._connect.target import Directory
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError
-from dengine_sm.log._optional import SupportsStoredRetention
+from dengine_sm.log._abilities import ClusterLog
 from dengine_sm.log._records import Retention
 
 _POLL_S = _LAST_TRY_S = 1.0
@@ -22,7 +22,7 @@ _POLL_S = _LAST_TRY_S = 1.0
 class SharedRetention:
     """Passes on each change within an `async with` block, whichever side has made it."""
 
-    def __init__(self, directory: Directory, log: SupportsStoredRetention) -> None:
+    def __init__(self, directory: Directory, log: ClusterLog) -> None:
         self._directory, self._log = directory, log
         self._seen = Retention()
         # If the log has none, an earlier host has stopped before it could pass the cache's on.

@@ -80,9 +80,8 @@ def _store_of(
 ) -> Iterator[tuple[LogStore, str, str, asyncio.AbstractEventLoop]]:
     """Yield the unopened store, the log's identity, the format in the directory, and a loop."""
     directory = config.node.data_dir
-    abilities = LogAbilities(unopened_log(config, directory / "log")[0])
-    shared = abilities.log_store
-    if shared is None or not shared.has_log_store:
+    shared = LogAbilities(unopened_log(config, directory / "log")[0]).cluster
+    if shared is None:
         raise NoHistoryError(f"the log {config.log.engine!r} is no SharedLog, so it has no history")
     identity, format = "", ""
     if not is_cache(config):  # a cache may be that of an earlier log at the same URL
@@ -94,10 +93,8 @@ def _store_of(
         loop = runner.get_loop()
         try:
             # Without an identity, a store would create a log that is missing.
-            if not (identity or may_create):
-                asked = abilities.identity
-                if not (identity := runner.run(asked.find_identity()) if asked else ""):
-                    raise MissingLogError(f"{shared.store.name} does not exist; check the URL")
+            if not (identity or may_create or (identity := runner.run(shared.find_identity()))):
+                raise MissingLogError(f"{shared.store.name} does not exist; check the URL")
             yield shared.store, identity, format, loop
         finally:
             loop.run_until_complete(shared.store.close())

@@ -22,7 +22,6 @@ from dengine_sm.cli._types import LocationText, UserPath, as_typed
 from dengine_sm.config import LogSection, NodeConfig
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
-from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import reached_in, stored_by
@@ -215,7 +214,7 @@ def seed(
     with tempfile.TemporaryDirectory(prefix="dengine-sm-") as name:
         work, engine = Path(name), config.log.engine
         log, options = unopened_log(config, work / "log")
-        if not LogAbilities(log).seeding:
+        if getattr(log, "seed", None) is None:
             raise ConfigError(f"the log {engine!r} cannot be seeded: it has no method 'seed'")
         if is_archive:
             snapshot = unpack_backup(source.path, work)

@@ -4,13 +4,48 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
 
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.signatures import attribute, offered
-from dengine_sm.log import _optional, contract
+from dengine_sm.log import contract
+
+if TYPE_CHECKING:
+    from dengine_sm.log.shared import SharedLog
 
 T = TypeVar("T")
+ClusterLog: TypeAlias = "SharedLog"
+"""A `SharedLog`, or a wrapper that forwards all members to a `SharedLog`."""
+
+
+class SupportsLocalFiles(Protocol):
+    """A log in local files, which other processes read while the node appends."""
+
+    may_block: bool
+    """Whether a short sync may run on the event loop; the node sets it."""
+
+    @property
+    def synced_index(self) -> int:
+        """Index of the newest entry that another process can see."""
+
+    def require_in_place(self) -> None:
+        """Raise `StorageError` if the log's directory was moved or replaced."""
+
+    async def begin_file(self) -> None:
+        """Append to a new file from now on, so that a snapshot makes whole files obsolete."""
+
+
+class SupportsSyncTimes(Protocol):
+    """A log that measures how long its syncs take."""
+
+    syncs: Durations
+
+
+class SupportsConversion(Protocol):
+    """A log that needs the state machine to convert the entries of an earlier release."""
+
+    def use_machine(self, source: Any) -> None:
+        """Keep the node's `MachineSource`; called before `open`."""
 
 
 class LogAbilities:
@@ -27,50 +62,34 @@ class LogAbilities:
     def decide(self, *, is_open: bool) -> None:
         """Look at the log's members; this reads properties, and calls no method."""
         log = self.log
-        self._shared = shared = log if attribute(log, "is_shared") else None
+        is_shared = attribute(log, "is_shared")
+        self.shared = shared = cast("contract.SharedCommitLog", log) if is_shared else None
+        """The log if other nodes append to it too; a third party may have written such a log."""
+        # A wrapper that forwards even this internal method is taken to forward all other members.
+        self.cluster = cast("ClusterLog", log) if attribute(shared, "store_space") else None
+        """The log if it has all members of `SharedLog`, and not only those of the contract."""
         # The class is asked, because a wrapper that forwards attributes may change the commands.
         self.carries_envelopes = bool(attribute(type(log), "carries_envelopes"))
 
         self.segments = _find(log, contract.SupportsSegments)
-        self.local_files = _find(log, _optional.SupportsLocalFiles)
-        self._sync_times = _find(log, _optional.SupportsSyncTimes)
-        self.conversion = _find(log, _optional.SupportsConversion)
+        self.local_files = _find(log, SupportsLocalFiles)
+        self._sync_times = _find(log, SupportsSyncTimes)
+        self.conversion = _find(log, SupportsConversion)
 
         self.hurry = _find(shared, contract.SupportsHurry)
         self.comparison = _find(shared, contract.SupportsComparison)
-        self.versions = _find(shared, _optional.SupportsVersions)
-        self.log_store = _find(shared, _optional.SupportsLogStore)
-        self.identity = _find(log, _optional.SupportsIdentity)
-        self.header = _find(log, _optional.SupportsHeader)
-        self.format_name = _find(log, _optional.SupportsFormatName)
-        self.seeding = _find(log, _optional.SupportsSeeding)
-        self.beginning = _find(log, _optional.SupportsBeginning)
-        self.retention = _find(log, _optional.SupportsRetention)
-        self.stored_retention = _find(log, _optional.SupportsStoredRetention)
-        self.space = _find(shared, _optional.SupportsStoreSpace)
-        self.answers = _find(shared, _optional.SupportsAnswerExchange)
-        self._divergence = _find(log, _optional.SupportsDivergence)
-        self.snapshot_count = _find(log, _optional.SupportsSnapshotCount)
-        self.snapshot_age = _find(shared, _optional.SupportsSnapshotAge)
-        self.skipped_marks = _find(log, _optional.SupportsSkippedMarks)
-        self.ping = _find(shared, _optional.SupportsPing)
-        self.recovery = _find(shared, _optional.SupportsRecovery)
-        self.roll_call = _find(log, _optional.SupportsRollCall)
-
-        # Their properties have no value before `open`, and a log might cache a wrong one.
+        # The property has no value before `open`, and a log might cache a wrong one.
         self.cluster_id = _find(shared, contract.SupportsClusterId) if is_open else None
-        self.oldest = _find(log, _optional.SupportsOldest) if is_open else None
-        self.duties = _find(log, _optional.SupportsDuties) if is_open else None
 
     @property
     def outage(self) -> str:
         """The value of `SupportsOutage`, which a log may leave unset or None until it has one."""
-        return getattr(self._shared, "outage", None) or ""
+        return getattr(self.shared, "outage", None) or ""
 
     @property
     def divergence(self) -> str:
-        """The value of `SupportsDivergence`; a stopped node asks too, when it may be gone."""
-        return getattr(self._divergence, "divergence", None) or ""
+        """The value of `SharedLog.divergence`; a stopped node asks too, when it may be gone."""
+        return getattr(self.cluster, "divergence", None) or ""
 
     @property
     def syncs(self) -> Durations | None:
@@ -79,7 +98,7 @@ class LogAbilities:
 
     def is_embedded_in(self, data_dir: Path) -> bool:
         """Tell whether the log keeps its entries in the files of a data directory."""
-        files = self.segments if self._shared is None else None
+        files = self.segments if self.shared is None else None
         return files is not None and files.segment_directory == data_dir / "log"
 
 

@@ -58,10 +58,7 @@ from dengine_sm.files import storage_errors
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import escape
-from dengine_sm.log.contract import (
-    CommitLog,
-    SharedCommitLog,
-)
+from dengine_sm.log.contract import CommitLog
 from dengine_sm.node import _timer
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._auto_restore import (
@@ -125,8 +122,8 @@ class NodeCore:
         """Whether it only tries a start on a copy, before `auto_restore` takes a backup over."""
         self.source = source
         self.log = log
-        self.shared = cast("SharedCommitLog", log) if log.is_shared else None
         self.log_abilities = LogAbilities(log)
+        self.shared = self.log_abilities.shared
         self.directory = DataDirectory(config.node.data_dir, is_cache=is_cache(config))
         check_setting(config, has_own_log := self.log_abilities.is_embedded_in(self.directory.path))
         self._backup_name = shown_target(config.backup.target, checked_target(config, has_own_log))
@@ -311,7 +308,7 @@ class NodeCore:
                 versions,
                 self.manager,
                 self.shared,
-                self.log_abilities.versions,
+                self.log_abilities.cluster,
                 self.proposer,
                 applier,
                 snapshotter,
@@ -322,7 +319,7 @@ class NodeCore:
         self._applying = self._spawn(applier.run())
         await self._unless_failed(self._catch_up(applied))
         if config.log.url and config.log.create and applier.applied == LogId.ZERO:
-            named = self.log_abilities.identity
+            named = self.log_abilities.cluster
             logger.warning("%s is a new, empty log", named.store.name if named else "the URL")
         if times := self.running().times:
             self.clock.observe(*times())  # a snapshot may come from another log
@@ -340,7 +337,7 @@ class NodeCore:
         if not self.role.is_visitor:
             await self._unless_failed(self._commit_settings())
         await self._unless_failed(self._start_evaluator())
-        naming = self.log_abilities.format_name
+        naming = self.log_abilities.cluster
         if naming and self.config.log.url and not self.role.is_visitor:
             await self._unless_failed(naming.name_format(format_of(self.running().machine)))
         await self._unless_failed(self.snapshotter.turns.begin())
@@ -383,7 +380,7 @@ class NodeCore:
             and versions.is_serving
             and not (is_state_kept or self.role.is_copy)
         ):
-            parts = self.log_abilities.versions, self.applier, self.snapshotter
+            parts = self.log_abilities.cluster, self.applier, self.snapshotter
             self.last_snapshot = LastSnapshot(self.role, self.log, *parts, self.manager.exchange)
             await self.last_snapshot.note_start()
 
@@ -499,16 +496,16 @@ class NodeCore:
 
     async def members(self) -> set[str]:
         """Return the names of the nodes that follow the log; none if that is not known."""
-        log = self.log_abilities.log_store
-        if log is not None and log.has_log_store and not self.outage:
+        log = self.log_abilities.cluster
+        if log is not None and not self.outage:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_ANSWER_S):
                     return {one.name for one in await log.store.members()}
         return set()
 
     def _reached_for_s(self) -> float:
-        recovery = self.log_abilities.recovery
-        return math.inf if recovery is None else recovery.reached_for_s()
+        log = self.log_abilities.cluster
+        return math.inf if log is None else log.reached_for_s()
 
     def _delay_of(self, entries: EntryBlock) -> float:
         """Return how long entries have waited; infinity if this node was cut off meanwhile."""
@@ -770,9 +767,9 @@ class NodeCore:
                 f"the log {type(self.log).__name__!r} does not support sessions of a custom state "
                 "machine; use the log 'embedded' or a SharedLog"
             )
-        roll_call = self.log_abilities.roll_call
-        if roll_call is not None and not self.manager.sessions.is_used:
-            await roll_call.require_envelope_readers()
+        log = self.log_abilities.cluster
+        if log is not None and not self.manager.sessions.is_used:
+            await log.require_envelope_readers()
         if not sequence:
             versions = self.manager.versions
             if versions is not None and not versions.admits_sender(formats_in(command)):

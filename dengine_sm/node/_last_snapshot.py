@@ -25,8 +25,8 @@ from contextlib import suppress
 import attrs
 
 from dengine_sm.errors import DEngineError
+from dengine_sm.log._abilities import ClusterLog
 from dengine_sm.log._answer_exchange import AnswerExchange
-from dengine_sm.log._optional import SupportsVersions
 from dengine_sm.log.contract import Batch, CommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._role import Role
@@ -53,7 +53,7 @@ class LastSnapshot:
 
     _role: Role
     _log: CommitLog
-    _cluster: SupportsVersions | None
+    _cluster: ClusterLog | None
     _applier: Applier
     _snapshotter: Snapshotter
     _answers: AnswerExchange | None = None

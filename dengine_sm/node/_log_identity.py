@@ -30,7 +30,7 @@ def replaced_log() -> DataLossError:
 
 def check_create(config: NodeConfig, abilities: LogAbilities) -> None:
     """Refuse `create = false` for a log that cannot follow it."""
-    if not config.log.create and abilities.identity is None:
+    if not config.log.create and abilities.cluster is None:
         raise ConfigError(
             f"log.create: the log {config.log.engine!r} cannot tell whether it exists; for a data "
             "directory, set node.require_data"
@@ -53,7 +53,7 @@ async def check_log_identity(
     elif config.log.create:
         return
     check_create(config, abilities)
-    if (asked := abilities.identity) is None:
+    if (asked := abilities.cluster) is None:
         return
     cached = LocalMetadata(directory.log).identity
     if config.log.create and not (known or cached):

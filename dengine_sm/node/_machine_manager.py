@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
-from typing import cast
 
 import attrs
 
@@ -40,7 +39,7 @@ from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import change_in, reserved_in
-from dengine_sm.log.contract import Committed, SharedCommitLog
+from dengine_sm.log.contract import Committed
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import FailedCommand, locate
@@ -122,9 +121,9 @@ class MachineManager:
         self._source = source
         self._directory = directory
         self._snapshots = snapshots
-        self._log = log = abilities.log
+        self._log = abilities.log
         self._abilities = abilities
-        self._shared = cast("SharedCommitLog", log) if log.is_shared else None
+        self._shared = abilities.shared
         self._rebuild: _Rebuild | None = None
         if (converting := abilities.conversion) is not None:
             converting.use_machine(source)
@@ -183,14 +182,15 @@ class MachineManager:
             refuse_ahead("the stored state", directory.reached, self._log, directory)
         path, stored_format, opened_by = directory.state, directory.format, directory.state_format
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
-        self.versions = versions_of(source, directory, self._abilities.versions)
+        self.versions = versions_of(source, directory, self._abilities.cluster)
         reason = reason or await self._why_not_readable()
         if self.versions is not None:
             limits = Capabilities.of(source.sample(), source.name).limit_answers is not None
             self.answers = AnswerNotes(directory.path, self.versions.own, may_omit_values=limits)
             if directory.is_new or directory.is_restored:  # `rm -r DATA/*` spares the notes
                 self.answers.keep_only(1, 0)
-            if (log := self._abilities.answers) is not None:
+            # A wrapper that lists the members of 0.7.0 does not forward this newer method.
+            if (log := self._abilities.cluster) is not None and hasattr(log, "answer_exchange"):
                 self.exchange = log.answer_exchange()
                 self.answers.with_hosts = self.exchange.compare(has_values=not limits)
         until, level = self._log.last_log_id.index, logging.WARNING
@@ -243,7 +243,7 @@ class MachineManager:
 
     async def _is_overtaken(self, applied: LogId) -> bool:
         """Tell whether a snapshot can spare a custom machine a replay, which edits may change."""
-        log, source = self._abilities.versions, self._source
+        log, source = self._abilities.cluster, self._source
         if self.versions is None or log is None or source.is_one_instance or source.shares_state:
             return False
         newest = await log.newest_published()

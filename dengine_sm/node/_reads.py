@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar
 
 from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loop_guard import require_loop, running_loop, settle
-from dengine_sm._base.signatures import class_of
+from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._simple.adapter import begin_query, has_thread, run_in_thread
@@ -126,14 +126,12 @@ class Reads:
         self._queries, self._gets = QueryThreads(), QueryThreads()
         """Two pools, so that queries whose callers have given up delay no other read."""
         self._manager, self._applier, self._running = manager, applier, running
-        self._files, log = abilities.local_files, abilities.log
-        self._shared = cast("SharedCommitLog", log) if log.is_shared else None
+        self._files, self._shared = abilities.local_files, abilities.shared
         self._unapplied = 0
         """An index that queries no longer wait for, as while the disk is full."""
         self._readers: list[asyncio.Future[None]] = []
         """Wait for the next barrier: one that has begun may miss what was acknowledged since."""
         self._barriers: asyncio.Task[None] | None = None
-        self._abilities = abilities
         self._pinging: asyncio.Future[Any] | None = None
         self._loop = running_loop()
         self._bound: set[str] = set()
@@ -151,8 +149,7 @@ class Reads:
         """Return when the shared log has answered, whatever is applied; callers share a request."""
         assert self._shared is not None
         if (pinging := self._pinging) is None or pinging.done():
-            log = self._abilities.ping
-            request = self._shared.read_barrier() if log is None else log.ping()
+            request = (attribute(self._shared, "ping") or self._shared.read_barrier)()
             self._pinging = pinging = asyncio.ensure_future(request)
             # Otherwise asyncio logs an error that no caller has waited for.
             pinging.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -17,8 +17,7 @@ from dengine_sm._simple.adapter import loads_verified_copy
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import DataLossError, SnapshotError, StorageFormatError
 from dengine_sm.files import is_full_disk, remove_directory
-from dengine_sm.log._abilities import LogAbilities
-from dengine_sm.log._optional import SupportsVersions
+from dengine_sm.log._abilities import ClusterLog, LogAbilities
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
 from dengine_sm.node._directory import DataDirectory, stored_by
@@ -32,7 +31,7 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 def versions_of(
-    source: MachineSource, data_dir: DataDirectory, log: SupportsVersions | None = None
+    source: MachineSource, data_dir: DataDirectory, log: ClusterLog | None = None
 ) -> Versions | None:
     """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
     if not traits_of(machine := source.sample()).is_versioned_by_node:
@@ -136,7 +135,7 @@ async def _install(
 
 async def _may_replay(abilities: LogAbilities, machine: StateMachine) -> bool:
     """Tell whether a replay can begin at entry 1, and prepare a shared log for that."""
-    log, shared = abilities.log, abilities.beginning
+    log, shared = abilities.log, abilities.cluster
     if log.is_shared and is_reproducible(machine):
         return False  # the comparison of snapshots would stop the nodes that have the earlier code
     return log.first_index <= 1 or (shared is not None and await shared.reach_beginning())

@@ -15,8 +15,7 @@ from contextlib import asynccontextmanager, suppress
 
 from dengine_sm._base.platform import is_daemonic
 from dengine_sm.errors import DEngineError
-from dengine_sm.log._abilities import LogAbilities
-from dengine_sm.log._optional import SupportsDuties
+from dengine_sm.log._abilities import ClusterLog, LogAbilities
 from dengine_sm.log._records import Activity, Duty
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
@@ -33,7 +32,7 @@ class Turns:
 
     def __init__(self, manager: MachineManager, applier: Applier, abilities: LogAbilities) -> None:
         self._manager, self._applier, self._abilities = manager, applier, abilities
-        self.log: SupportsDuties | None = None
+        self.log: ClusterLog | None = None
         """The log, once this host has told its duty there."""
         self._format = ""
         self._silent_s: dict[str, float] = {}
@@ -41,7 +40,7 @@ class Turns:
 
     async def begin(self) -> None:
         """Tell the other hosts that this one serves; a visitor does not."""
-        versions, log = self._manager.versions, self._abilities.duties
+        versions, log = self._manager.versions, self._abilities.cluster
         if versions is not None and versions.is_serving and log is not None:
             # Without a format, no other host leaves its last snapshot to this one.
             self.log, self._format = log, "" if is_daemonic() else versions.own
@@ -49,7 +48,7 @@ class Turns:
                 await self._tell(log, Activity.SERVES)
 
     @asynccontextmanager
-    async def turn(self, log: SupportsDuties) -> AsyncIterator[None]:
+    async def turn(self, log: ClusterLog) -> AsyncIterator[None]:
         """Run a block after those of the hosts that have asked earlier."""
         try:
             await self._tell(log, Activity.SAVES)
@@ -61,11 +60,11 @@ class Turns:
         finally:
             await self._tell(log, Activity.SERVES)
 
-    async def _tell(self, log: SupportsDuties, activity: Activity) -> None:
+    async def _tell(self, log: ClusterLog, activity: Activity) -> None:
         if not self._applier.is_stopping:  # `leave` has the last word
             await log.tell_duty(Duty(self._format, activity))
 
-    async def _is_behind_another(self, log: SupportsDuties) -> bool:
+    async def _is_behind_another(self, log: ClusterLog) -> bool:
         live = await log.other_nodes()
         for name, duty in log.duties().items():
             if name == log.node_name:
@@ -78,7 +77,7 @@ class Turns:
 
     async def has_other_host(self) -> bool:
         """Tell whether another live node serves; a visitor may ask too."""
-        if (log := self._abilities.duties) is None:
+        if (log := self._abilities.cluster) is None:
             return False
         live, duties = await log.other_nodes(), log.duties().items()
         return any(name in live and duty.activity != Activity.STOPS for name, duty in duties)

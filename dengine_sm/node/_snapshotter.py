@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._base.threads import in_thread
@@ -37,11 +37,9 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import remove_directory, storage_errors
-from dengine_sm.log._abilities import LogAbilities
-from dengine_sm.log._optional import SupportsVersions
+from dengine_sm.log._abilities import ClusterLog, LogAbilities
 from dengine_sm.log._retention import LEAST, covering, kept_count, published_count
 from dengine_sm.log._space import Wanted
-from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._rebuild import fetch_snapshot
@@ -119,12 +117,13 @@ class Snapshotter:
         """The version of `history` that the poll has read, when that was, and its value."""
         self._purges = 0
         """How many blocks of `least_history` are running."""
-        if (retaining := abilities.retention) is not None:
-            retaining.count_retained = self._count_published
-        self.space = None if abilities.space is None else abilities.space.store_space()
-        if self.space is not None:
-            self.space.wanted = self._wanted
-        self._stored = abilities.stored_retention
+        self.space = None if abilities.cluster is None else abilities.cluster.store_space()
+        if abilities.cluster is not None and self.space is not None:
+            abilities.cluster.count_retained, self.space.wanted = (
+                self._count_published,
+                self._wanted,
+            )
+        self._stored = abilities.cluster
         self._manager, self._trials = manager, Trials(source, manager, applier.on_damage)
         self._source, self._applier = source, applier
         self._saved_work_s = self._work_at_mark_s = 0.0
@@ -141,9 +140,9 @@ class Snapshotter:
         """Where the snapshot before the newest ended."""
         self._previous_regular_index = 0
         """The same without interim ones; a shared log counts its bytes only from a mark."""
-        self._log = log = abilities.log
+        self._log = abilities.log
         self._abilities = abilities
-        self._shared = cast("SharedCommitLog", log) if log.is_shared else None
+        self._shared = abilities.shared
         self._store = store
         self._min_log_bytes = min_log_bytes
         self._on_damage = applier.on_damage
@@ -230,7 +229,7 @@ class Snapshotter:
         # Published ones count for the retention, and frequent ones would displace it.
         if self._shared is None or self.retention() != HistorySection():
             return False
-        if (log := self._abilities.snapshot_age) is not None:
+        if (log := self._abilities.cluster) is not None:
             return await log.published_age_s() >= _PUBLISH_S
         return time.monotonic() - self._marked_s >= _PUBLISH_S
 
@@ -290,7 +289,7 @@ class Snapshotter:
 
     async def newest_for_all(self) -> SnapshotMetadata | None:
         """Return the newest snapshot that any node of the log can install."""
-        if (log := self._abilities.versions) is not None:
+        if (log := self._abilities.cluster) is not None:
             return await log.newest_published()
         return newest.metadata if (newest := self.newest_regular) else None
 
@@ -314,7 +313,7 @@ class Snapshotter:
 
     async def _announce_extra(self) -> None:
         """Any node may upload the snapshot and purge the log, so all have to know its reason."""
-        if (log := self._abilities.versions) is not None:
+        if (log := self._abilities.cluster) is not None:
             await log.announce_extra_mark()
 
     async def _forget_damaged(self) -> None:
@@ -464,7 +463,7 @@ class Snapshotter:
     async def at_mark(self) -> None:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
-        index, log = self._manager.applied.index, self._abilities.duties
+        index, log = self._manager.applied.index, self._abilities.cluster
         self._work_at_mark_s, self._marked_s = self._applier.work_s, time.monotonic()
         is_optional = log is not None and log.is_mark_optional(index)
         is_optional = is_optional or (self.is_visitor and self._manager.versions is not None)
@@ -490,11 +489,11 @@ class Snapshotter:
     def _decline(self, index: int) -> None:
         """Keep the next version from waiting for a mark's snapshot; it may then ask again."""
 
-        async def when_idle(log: SupportsVersions) -> None:
+        async def when_idle(log: ClusterLog) -> None:
             async with self._writing:
                 log.decline_mark(index)
 
-        if self.turns.log is not None and (log := self._abilities.versions) is not None:
+        if self.turns.log is not None and (log := self._abilities.cluster) is not None:
             self._spawn(when_idle(log))
 
     async def skip_mark(self) -> None:
@@ -502,7 +501,7 @@ class Snapshotter:
         self._skip(self._manager.applied.index)
 
     def _skip(self, index: int) -> None:
-        if (log := self._abilities.skipped_marks) is not None:
+        if (log := self._abilities.cluster) is not None:
             log.skip_mark(index)
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
@@ -640,7 +639,7 @@ class Snapshotter:
         """Return how many snapshots of a shared log are retained; sizes are estimates."""
         if self.is_visitor and not self._purges:
             return len(times_ms) + 1
-        log = self._abilities.versions
+        log = self._abilities.cluster
         if log is not None and log.is_mark_extra() and not self._purges:
             return max(self._count_within_retention(times_ms), self._count_at_stop(times_ms))
         return self._count_within_retention(times_ms)

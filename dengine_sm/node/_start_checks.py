@@ -60,7 +60,7 @@ def check_directory(
         formats.refuse_foreign(path)
     if source is not None:
         # A cache says nothing about the log that is at its URL now; the header does.
-        asks_log = CACHE_NAME.fullmatch(path.name) and abilities.header
+        asks_log = CACHE_NAME.fullmatch(path.name) and abilities.cluster
         check_formats(source, path, checks_kind=not asks_log)
     return is_old and is_embedded
 

@@ -20,7 +20,7 @@ import attrs
 from dengine_sm._base.format_names import as_declared, is_older
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown
-from dengine_sm.log._optional import SupportsVersions
+from dengine_sm.log._abilities import ClusterLog
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.contract import Batch, SharedCommitLog
 from dengine_sm.node._applier import Applier, SupersededError
@@ -44,7 +44,7 @@ class Upgrade:
     _versions: Versions
     _manager: MachineManager
     _shared: SharedCommitLog | None
-    _log: SupportsVersions | None
+    _log: ClusterLog | None
     _proposer: Proposer
     _applier: Applier
     _snapshotter: Snapshotter
@@ -143,7 +143,7 @@ class Upgrade:
             self._entry_index = index + 1
             await self._take_over(log, index, has_replayed=True)
 
-    async def _rehearse(self, log: SupportsVersions) -> None:
+    async def _rehearse(self, log: ClusterLog) -> None:
         """Continue from a fresh snapshot of the old nodes, once, while they still serve."""
         versions = self._versions
         if versions.current in self._rehearsed:
@@ -157,7 +157,7 @@ class Upgrade:
         text = "no host of %r has published a snapshot, so %r takes over without trying its load"
         logger.warning(text, versions.current, versions.own)
 
-    async def _load_newer(self, log: SupportsVersions) -> None:
+    async def _load_newer(self, log: ClusterLog) -> None:
         """Raise `SupersededError` if a readable snapshot is published after this node's state."""
         newest = await log.newest_published()
         if newest is None or newest == self._tried or not self._versions.reads(newest.format):
@@ -166,7 +166,7 @@ class Upgrade:
             self._tried = newest
             raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
 
-    async def _before_next_entry(self, log: SupportsVersions) -> int:
+    async def _before_next_entry(self, log: ClusterLog) -> int:
         """Return the last index of the present version; 0 if no version entry ends it."""
         applied, changes = self._manager.applied.index, (await log.version_entries()).items()
         return next((at for at, one in changes if at > applied and self._versions.counts(one)), 0)
@@ -185,7 +185,7 @@ class Upgrade:
         elif index not in self._superseded_at:
             await self._take_over(log, index, has_replayed=bool(versions.replayed))
 
-    async def _take_over(self, log: SupportsVersions, index: int, *, has_replayed: bool) -> None:
+    async def _take_over(self, log: ClusterLog, index: int, *, has_replayed: bool) -> None:
         versions = self._versions
         logger.info("looking for a node that has the last state of %r", versions.current)
         with suppress(TimeoutError):
@@ -198,7 +198,7 @@ class Upgrade:
             self._superseded_at.add(index)
             raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
 
-    async def _hand_over(self, log: SupportsVersions, change: Change, index: int) -> None:
+    async def _hand_over(self, log: ClusterLog, change: Change, index: int) -> None:
         if self._versions.is_serving:  # its clients need not wait for the snapshot to fail over
             cause = self._versions.refusal(change.new)
             refusal = NotRunningError(f"{cause}; nothing changed")

@@ -1,4 +1,4 @@
-"""The calls on a node's history."""
+"""The server's calls that read or purge a node's history."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dengine_sm.rpc import RpcError, Status
 
 
 async def purge(node: Node) -> node_pb.PurgeResponse:
-    """Answer `Purge`."""
+    """Answer the call `Purge`: erase the node's history, and report what else it has found."""
     try:
         index = await erasing.purge(node)
     except ConfigError as exc:
@@ -39,10 +39,11 @@ async def purge(node: Node) -> node_pb.PurgeResponse:
 
 
 async def history_start(node: Node) -> node_pb.Moment | None:
-    """Return where the retained history begins, if the log tells."""
-    if log := core_of(node).log_abilities.oldest:
+    """Return the log index and time at which the retained history begins, or None if unknown."""
+    if log := core_of(node).log_abilities.cluster:
         return node_pb.Moment(index=log.oldest.index, time_ms=log.oldest.time_ms)
-    with suppress(DEngineError, OSError, IndexError):  # another log, or it is being purged
+    # The log may be of another kind than the embedded log, or it may be being purged.
+    with suppress(DEngineError, OSError, IndexError):
         return await in_thread(_start_in, node.config.node.data_dir, node.cluster_id)
     return None
 
@@ -59,7 +60,7 @@ def _time_at(data_dir: Path, cluster_id: int, index: int) -> int:
 
 
 async def send_history(node: Node, call: Any) -> None:
-    """Answer `ReadHistory`."""
+    """Answer the call `ReadHistory`: stream a snapshot and the log entries after it."""
     request: node_pb.ReadHistoryRequest = await anext(call)
     since, until = (
         _moment(getattr(request, name)) if request.HasField(name) else None

@@ -8,6 +8,7 @@ from support.wallets import node_of, wallet
 
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.shared import SharedLog
+from dengine_sm.node._internal import core_of
 from dengine_sm.plugins import LogBackend, find
 
 REQUIRED = {*vars(CommitLog), *vars(SharedCommitLog)}
@@ -70,6 +71,27 @@ async def test_members_may_exist_only_while_the_log_is_open(tmp_path):
             assert log.inner.cluster_id == node.cluster_id
             assert log.node_name in log.inner.duties()
         assert node.status().divergence == ""
+
+
+@pytest.mark.parametrize(
+    ("names", "has_duty"),
+    [
+        ({"has_log_store", "store"}, False),
+        ({*dir(SharedLog), "store"} - {"answer_exchange", "ping"}, True),
+    ],
+    ids=["the store", "all of 0.7.0"],
+)
+async def test_a_wrapper_may_list_the_members_that_it_forwards(tmp_path, names, has_duty):
+    class Listing(Minimal):
+        def __getattr__(self, name):
+            return getattr(self.inner, name) if name in names else super().__getattr__(name)
+
+    async with node_on(log := Listing(shared(tmp_path)), tmp_path) as node:
+        index = (await node.propose(b"2")).index
+        await core_of(node).reads.ping()
+
+        assert (await node.take_snapshot()).last_included.index == index
+        assert (log.node_name in log.inner.duties()) is has_duty
 
 
 async def test_the_cluster_id_is_not_read_before_the_log_is_open(tmp_path):

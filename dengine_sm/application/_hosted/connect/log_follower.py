@@ -143,7 +143,7 @@ class LogFollower:
 
     async def _follow(self, open_timeout_s: float) -> None:
         config = self._config
-        log = LogAbilities(unopened_log(config, config.node.data_dir / "log")[0]).identity
+        log = LogAbilities(unopened_log(config, config.node.data_dir / "log")[0]).cluster
         if log is None:
             raise ConfigError(f"readonly: cannot follow the log {config.log.engine!r}")
         store, retry = log.store, RetryPolicy(_READ_TIMEOUT_S)
