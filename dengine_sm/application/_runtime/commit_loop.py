@@ -55,6 +55,7 @@ _LOG_IS_LATE = (
     "nothing was committed"
 )
 _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
+_Evaluated = tuple[Effect, list[Answer]]
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -70,6 +71,27 @@ class _SupportsVisit(Protocol):
     """An `EvaluationContext` whose node may be a tool's, which only commits its requests."""
 
     is_visitor: bool
+
+
+class _Batch:
+    """The requests or maintenance of one commit, and what their evaluations have found so far.
+
+    Attributes:
+        may_regroup: whether the batch may be handed back unanswered, so that the node's next turn
+            with the write lease also carries the calls that have arrived meanwhile.
+        passes: how often the batch has waited for another node to run a timer.
+        wants_lease: whether to take the write lease even if no node has it. It is False at first,
+            so that a commit without contention is one append.
+        has_lost: whether an effect of the batch has lost a conflict.
+        was_repaired: whether the state was rebuilt because an evaluation found it damaged.
+        backlog: the due timers that remain after timers alone have filled an effect.
+    """
+
+    def __init__(self, requests: Sequence[Call | bytes], maintenance: Maintenance) -> None:
+        self.requests, self.maintenance, self.attempts = requests, maintenance, Attempts()
+        self.may_regroup, self.passes = maintenance is None, 0
+        self.wants_lease = self.has_lost = self.was_repaired = False
+        self.backlog: SharedBacklog | None = None
 
 
 class Evaluator:
@@ -193,7 +215,8 @@ class Evaluator:
             if not self._is_visitor:
                 await self._deployer.before(requests)
                 self._forget_hung_timer()
-            outcomes = await self._commit(requests) if requests or self._has_maintenance() else []
+            batch = _Batch(requests, None)
+            outcomes = await self._commit(batch) if requests or self._has_maintenance() else []
             left = len(requests) - len(outcomes)
         except SchemaError as exc:
             raise outdated(exc) from exc
@@ -205,64 +228,26 @@ class Evaluator:
 
     async def _commit_maintenance(self, maintenance: Maintenance) -> None:
         with _without_commands():
-            await self._commit([], maintenance)
+            await self._commit(_Batch([], maintenance))
 
-    async def _commit(
-        self, requests: Sequence[Call | bytes], maintenance: Maintenance = None
-    ) -> Sequence[Any]:
-        # The first attempt asks for no write lease: without contention, a commit is one append.
-        wants_lease, passes, attempts = False, 0, Attempts()
-        has_lost, may_regroup = False, bool(self._node) and maintenance is None
-        damage: CorruptionError | None = None
-        backlog: SharedBacklog | None = None
+    async def _commit(self, batch: _Batch) -> Sequence[Any]:
+        """Evaluate a batch and append its effect, again after each conflict; return outcomes."""
         while True:
             if self._context.is_rebuilding():
                 await self._context.wait_applied(0)
-            # Once this batch has a history, a new one would forget it, and might never end.
-            may_regroup = may_regroup and not (wants_lease or passes or attempts.reserved_s)
-            if may_regroup and (has_lost or self._lease.is_taken):
+            # A new batch would forget the waits and reservations of this one, and might never end.
+            reserved_s = batch.attempts.reserved_s
+            batch.may_regroup &= not (batch.wants_lease or batch.passes or reserved_s)
+            if self._node and batch.may_regroup and (batch.has_lost or self._lease.is_taken):
                 await self._lease.acquire(False)
                 return []
-            has_lease = not self._node or await self._lease.acquire(
-                wants_lease, attempts.reserved_s
-            )
-            # Read after the wait: it has applied the others' effects, and a rebuild may have ended.
-            state, self._attempts = self._state(), attempts
-            self._evaluation.timers.resumed, backlog = backlog, None
-            try:
-                effect, answers = await self._evaluate(state, requests, maintenance, has_lease)
-            except NotRunningError:
-                if state is self._state():
-                    raise
-                continue  # a rebuilt state has taken its place
-            except CorruptionError as exc:
-                if damage is not None:
-                    raise  # also by the rebuilt state: it is not the storage
-                damage = exc
-                await self._context.repair(exc, state.machine)
+            has_lease = not self._node or await self._lease.acquire(batch.wants_lease, reserved_s)
+            if (ready := await self._evaluate_batch(batch, has_lease)) is None:
                 continue
-            if requests and self._evaluation.needs_deploy:
-                unenforced = self._evaluation.rows.unenforced_index
-                if await self._deployer.meet_need(unenforced):
-                    continue
-            postponed = self._evaluation.timers.postponed
-            if postponed and passes < _MOST_PASSES and self._deployer.peers.could_run(postponed):
-                passes += 1 if await self._lease.pass_on(effect.base) else _MOST_PASSES
-                continue
-            if requests and not answers:
-                wants_lease = True  # a timer is due, or was parked
-                if not self._deployer.is_service:
-                    # Without a service it fails at once, so the caller learns that nothing ran.
-                    has_service = await self._deployer.peers.has_service(state)
-                    if has_service or has_lease:
-                        await self._lease.pass_on(effect.base)
-                    if not has_service or (passes := passes + 1) > _MOST_PASSES:
-                        raise NotRunningError(_TIMER_IS_DUE)
-                if self._evaluation.timers.backlog is None:
-                    continue
-            elif not (requests or effect.rows or (self._node and has_lease and maintenance)):
-                # Requests that changed nothing append an effect all the same: its base shows that
-                # they read the newest state.
+            (effect, answers), requests = ready, batch.requests
+            # Requests that changed nothing append an effect all the same: its base shows that
+            # they read the newest state.
+            if not (requests or effect.rows or (self._node and has_lease and batch.maintenance)):
                 if self._node:
                     await self._lease.release()
                 return []
@@ -274,29 +259,83 @@ class Evaluator:
                     result = await self._append_answered(effect, requests[0])
                 except DEngineError as exc:
                     return [exc] * len(answers)
-            if result.succeeded and requests and not answers:  # timers have filled the batch
-                backlog, attempts = self._evaluation.timers.backlog, Attempts()
-                continue
-            if result.succeeded:
-                return [*map(partial(self._outcome, result.index), requests, answers)]
-            # The effect has lost a conflict, and changed nothing. Another attempt is safe, but one
-            # that outlasts a write lease could lose for ever.
-            has_lost, (timer_s, timer) = True, self._note.slowest
-            may_be_long = not answers and timer_s <= write_lease.LONGEST_S
-            if not (self._node and (cause := attempts.note_loss(may_be_long=may_be_long))):
-                continue
-            if attempts.is_log_late:  # no command or timer is to blame, so a client may retry
-                raise CommitLogError(_LOG_IS_LATE)
-            if timer_s > attempts.took_s / 2:
-                await self._park_if_due(timer, cause)
-            elif len(answers) > 1:
-                requests = requests[: len(answers) - 1]  # a slow command is the last of its batch
+            if not result.succeeded:
+                batch.has_lost = True
+                if self._node and (error := await self._prepare_retry(batch, len(answers))):
+                    return [self._failure(result.index, requests[0], error)]
+            elif requests and not answers:  # timers have filled the batch
+                batch.backlog, batch.attempts = self._evaluation.timers.backlog, Attempts()
             else:
-                error = CommitLogError(f"a command {cause}; nothing was committed")
-                if not answers:
-                    raise error
-                return [self._failure(result.index, requests[0], error)]
-            attempts, may_regroup = Attempts(), False
+                return [*map(partial(self._outcome, result.index), requests, answers)]
+
+    async def _evaluate_batch(self, batch: _Batch, has_lease: bool) -> _Evaluated | None:
+        """Evaluate a batch once; return None if it has to be evaluated again before an append.
+
+        That happens after a rebuild or a deploy, and while the batch has to wait for a due timer.
+        """
+        # The state is read after the wait for the lease, during which a rebuild may replace it.
+        state, self._attempts, requests = self._state(), batch.attempts, batch.requests
+        self._evaluation.timers.resumed, batch.backlog = batch.backlog, None
+        try:
+            effect, answers = await self._evaluate(state, requests, batch.maintenance, has_lease)
+        except NotRunningError:
+            if state is self._state():
+                raise
+            return None  # a rebuilt state has replaced the one that was evaluated
+        except CorruptionError as exc:
+            if batch.was_repaired:
+                raise  # the rebuilt state raises the error too, so the storage is not its cause
+            batch.was_repaired = True
+            await self._context.repair(exc, state.machine)
+            return None
+        if requests and self._evaluation.needs_deploy:
+            unenforced = self._evaluation.rows.unenforced_index
+            if await self._deployer.meet_need(unenforced):
+                return None
+        postponed = self._evaluation.timers.postponed
+        if postponed and batch.passes < _MOST_PASSES and self._deployer.peers.could_run(postponed):
+            batch.passes += 1 if await self._lease.pass_on(effect.base) else _MOST_PASSES
+            return None
+        if requests and not answers:
+            batch.wants_lease = True  # a timer is due, or was parked
+            if not self._deployer.is_service:
+                # Without a service the batch fails at once, so the caller learns that nothing ran.
+                has_service = await self._deployer.peers.has_service(state)
+                if has_service or has_lease:
+                    await self._lease.pass_on(effect.base)
+                batch.passes += 1
+                if not has_service or batch.passes > _MOST_PASSES:
+                    raise NotRunningError(_TIMER_IS_DUE)
+            if self._evaluation.timers.backlog is None:
+                return None
+        return effect, answers
+
+    async def _prepare_retry(self, batch: _Batch, answered: int) -> CommitLogError | None:
+        """Prepare a batch whose effect has lost a conflict for its next evaluation.
+
+        The effect has changed nothing, so a retry is safe. But an evaluation that outlasts the
+        write lease could lose for ever, so its slow timer is parked, or its slow command left out.
+
+        Returns:
+            The error for the first request, if that request is itself too slow; otherwise None.
+        """
+        attempts, (timer_s, timer) = batch.attempts, self._note.slowest
+        may_be_long = not answered and timer_s <= write_lease.LONGEST_S
+        if not (cause := attempts.note_loss(may_be_long=may_be_long)):
+            return None
+        if attempts.is_log_late:  # no command or timer is to blame, so a client may retry
+            raise CommitLogError(_LOG_IS_LATE)
+        if timer_s > attempts.took_s / 2:
+            await self._park_if_due(timer, cause)
+        elif answered > 1:
+            batch.requests = batch.requests[: answered - 1]  # a slow command ends its batch
+        else:
+            error = CommitLogError(f"a command {cause}; nothing was committed")
+            if not answered:
+                raise error
+            return error
+        batch.attempts, batch.may_regroup = Attempts(), False
+        return None
 
     async def _append_answered(self, effect: Effect, first: Call | bytes) -> ApplyResult:
         """Append the effect of some requests; a busy node of a cluster also queues again."""
@@ -354,7 +393,7 @@ class Evaluator:
         requests: Sequence[Any],
         maintenance: Maintenance,
         has_lease: bool,
-    ) -> tuple[Effect, list[Answer]]:
+    ) -> _Evaluated:
         if state is not self._evaluated:
             self._evaluation, self._evaluated = state.new_evaluation(), state
         evaluation = self._evaluation
@@ -431,7 +470,7 @@ class Evaluator:
             _report_parked(number, name)
 
     async def _try_maintenance(self, maintenance: Maintenance) -> bool:
-        """Commit brief maintenance on a new evaluation, since a thread may still use the old one."""
+        """Commit brief maintenance on a new evaluation, as a thread may still use the old one."""
         await self._lease.acquire(True)
         state = self._state()
         evaluation = state.new_evaluation()
