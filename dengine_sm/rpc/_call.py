@@ -1,4 +1,4 @@
-"""A call, as its handler sees it."""
+"""The server's side of a gRPC call: its headers, its handler and its answer."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Later:
     """An answer that is made when a future is done, without the cost of a task.
 
     Args:
-        future: cancelled when the client gives up.
+        future: what the answer waits for. It is cancelled when the client gives up.
         answer: gets the future when it is done, and makes the answer. If it has to wait again, it
             returns an awaitable.
     """
@@ -47,27 +47,27 @@ class Later:
         self.answer = answer
 
     def __await__(self) -> Generator[Any, None, bytes]:
-        with suppress(Exception):  # `answer` meets it again
+        with suppress(Exception):  # `answer` gets the exception from the future
             yield from self.future
         answer = self.answer(self.future)
         return answer if isinstance(answer, bytes) else (yield from answer.__await__())
 
 
 Handler = Callable[[bytes, "Call"], bytes | Awaitable[bytes]]
-"""Answers one message with one. Bytes cost least, then `Later`.
+"""The handler of a unary call. Returning bytes is cheapest, and returning `Later` is next.
 
-One that returns many bytes, and not an awaitable, is called again if the client has to read other
-answers first: it must change nothing.
+If a handler returns a long answer as bytes, and the client has to read other answers first, the
+server drops the answer and calls the handler again later. So such a handler must change nothing.
 """
 StreamHandler = Callable[["Call"], Awaitable[None]]
-"""Reads messages with `async for message in call`, and answers with `await call.send(message)`."""
+"""The handler of a streaming call, which reads with `async for` and answers with `call.send`."""
 
 _OK = b"\x88"  # :status 200
 _HEADERS = _OK + _frames.header_block([(b"content-type", b"application/grpc")])
 _GZIP_HEADERS = _HEADERS + _frames.header_block([(b"grpc-encoding", b"gzip")])
 _TRAILERS = _frames.header_block([(b"grpc-status", b"0")])
 
-# Everything around the message of a unary answer.
+# The frames before and after the message of a unary answer.
 _BEFORE = struct.Struct(f">IBI{len(_HEADERS)}sIBI?I")
 _AFTER = struct.Struct(f">IBI{len(_TRAILERS)}s")
 _HEADERS_WORD = len(_HEADERS) << 8 | _frames.HEADERS
@@ -83,12 +83,12 @@ logger = logging.getLogger("dengine_sm.rpc")
 
 @attrs.frozen
 class Request:
-    """The headers of a request. Repeated calls share one."""
+    """The parsed headers of a request. Calls with the same header block share one object."""
 
     method: str
     path: str
     headers: Mapping[str, str]
-    """Names are in lower case; values of one name are joined by commas."""
+    """The headers by lower-case name. The values of a repeated header are joined by commas."""
     timeout_s: float | None
     is_grpc: bool
 
@@ -129,29 +129,29 @@ def parse_request(headers: Sequence[tuple[bytes, bytes]]) -> Request:
 
 
 class Call(Stream):
-    """What a handler knows of its call, and can do with it."""
+    """A call on the server. Its handler reads the headers and messages here, and sends answers."""
 
     gzip = False
-    """Set to compress what is sent from now on. Only before the first message."""
+    """Whether the answers are compressed. A handler may set it only before its first message."""
     _request: bytes | None = None
-    _handler: Handler | None = None  # of a unary call
+    _handler: Handler | None = None  # set only for a unary call
     _task: asyncio.Future[Any] | None = None
     _timer: asyncio.TimerHandle | None = None
     _deadline: float | None = None
-    _has_begun = False  # the response's headers are sent
+    _has_begun = False  # whether the response's headers have been sent
 
     def __init__(self, connection: Connection[Request], stream_id: int, request: Request) -> None:
         self.connection = connection
         self.id = stream_id
         self._headers = request
         self.path = request.path
-        """`/package.Service/Method`."""
+        """The path of the called method, as in `/package.Service/Method`."""
         self.headers = request.headers
         """The request's headers, which gRPC calls metadata."""
 
     @property
     def peer(self) -> Any:
-        """The client's address, as sockets have it."""
+        """The client's address, as `socket.getpeername` returns it."""
         return self.connection.about("peername")
 
     @property
@@ -176,18 +176,18 @@ class Call(Stream):
 
     @property
     def has_room(self) -> bool:
-        """Whether everything is sent, and more can be."""
+        """Whether the call is still open, and all its earlier messages have been sent."""
         return not (self.unsent or self.is_closed or self.ending)
 
     def send_soon(self, message: bytes) -> None:
-        """Send a message without waiting; for when `has_room`."""
+        """Send a message without waiting. The caller should check `has_room` first."""
         self.begin()
         self.connection.send(self, pack(message, self.gzip))
 
-    # What the server does.
+    # The server calls the following methods; handlers do not.
 
     def start(self, unary: Handler | None, stream: StreamHandler | None) -> None:
-        """Choose who answers, once the headers are there."""
+        """Give the call to its unary or streaming handler, or refuse it if it has neither."""
         if self._headers.timeout_s is not None:
             self._deadline = self.connection.loop.time() + self._headers.timeout_s
         if unary is not None:
@@ -198,7 +198,7 @@ class Call(Stream):
             self.refuse(RpcError(Status.UNIMPLEMENTED, f"no method {self.path!r}"))
 
     def message_received(self, message: bytes) -> None:
-        """Keep the request of a unary call."""
+        """Keep the one request of a unary call, or queue a message of a streaming call."""
         if self._handler is None:
             super().message_received(message)
         elif self._request is None:
@@ -208,12 +208,13 @@ class Call(Stream):
 
     @property
     def is_arriving(self) -> bool:
-        """Whether the end of a message, or of a unary request, is missing."""
+        """Whether the client has yet to finish a message, or to end a unary request."""
         return not self.is_received and (self._request is not None or super().is_arriving)
 
     def end_received(self) -> None:
-        """Answer a unary call."""
-        request, self._request = self._request, None  # it can be large, and calls may be kept
+        """Handle the end of the client's input: run a unary handler, or end `async for`."""
+        # The request can be large, so a call that stays referenced must not keep it.
+        request, self._request = self._request, None
         if self._handler is None or self._parts or request is None:
             super().end_received()
             if self._handler is not None and not self.is_closed:
@@ -230,13 +231,13 @@ class Call(Stream):
             self.run(answer)  # type: ignore[arg-type]  # no bytes, so awaitable
 
     def run(self, work: Awaitable[bytes | None]) -> None:
-        """Await a handler until the deadline."""
+        """Await a handler's work in the background, and refuse the call at its deadline."""
         self.connection.running.add(self)
         loop = self.connection.loop
         if type(work) is Later:
             self._task, self._make_answer = work.future, work.answer
             self._task.add_done_callback(self._answer_later)
-        elif sys.version_info >= (3, 12):  # what does not wait ends at once
+        elif sys.version_info >= (3, 12):  # an eager task ends at once if it never waits
             self._task = asyncio.Task(self._await(work), loop=loop, eager_start=True)
         else:
             self._task = loop.create_task(self._await(work))
@@ -279,7 +280,7 @@ class Call(Stream):
 
         Args:
             message: the answer.
-            request: to make it again, if that is possible.
+            request: the request, if the handler may be called again to make the answer later.
         """
         connection, size = self.connection, len(message) + PREFIX.size
         if (
@@ -329,7 +330,7 @@ class Call(Stream):
             self.connection.write(_frames.header_frames(self.id, block, 0))
 
     def _end(self, trailers: bytes) -> None:
-        """Send trailers behind everything else."""
+        """End the call with trailers, which are sent after all data that is still queued."""
         self._finish(_frames.header_frames(self.id, trailers, END_STREAM))
 
     def _finish(self, ending: bytes) -> None:
@@ -346,7 +347,7 @@ class Call(Stream):
         self.refuse(error)
 
     def refuse(self, error: RpcError) -> None:
-        """End the call with a status, unless its end is on the way."""
+        """End the call with an error status, unless it is closed or its trailers are queued."""
         if self.is_closed or self.ending:
             return
         fields = [(b"grpc-status", b"%d" % error.status)]
@@ -371,5 +372,6 @@ class Call(Stream):
 
     def _cancel(self) -> None:
         if self._task is not None and self in self.connection.running:
-            # Not at once: a coroutine that never began could not clean up.
+            # The task is cancelled in the next turn of the event loop, because a coroutine that is
+            # cancelled before it has started cannot clean up.
             self.connection.loop.call_soon(self._task.cancel)

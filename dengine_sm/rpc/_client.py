@@ -32,7 +32,7 @@ class Response:
 
     http_status: str
     status: Status | None
-    """The call's, which ends it."""
+    """The gRPC status with which the call ends, or None in headers that do not end the call."""
     message: str
     is_lasting: bool = False
 
@@ -45,15 +45,18 @@ _OF_HTTP = {
     "404": Status.UNIMPLEMENTED,
     **dict.fromkeys(("429", "502", "503", "504"), Status.UNAVAILABLE),
 }
-"""For a proxy's own responses; others are UNKNOWN. Source: gRPC's http-grpc-status-mapping.md."""
+"""The gRPC status for each HTTP status with which a proxy answers; any other gives UNKNOWN.
+
+Source: gRPC's http-grpc-status-mapping.md.
+"""
 _SILENT_TICKS = 2
-"""So many ticks without input mean that the server has sent nothing for at least a second."""
+"""The number of ticks without input that proves that the server was silent for a whole second."""
 _NAP_S = 10
-"""A silent connection without calls skips its ticks for so long, since each wakes the process."""
+"""The seconds for which an idle connection skips its ticks, since each tick wakes the process."""
 
 
 def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
-    """Read what matters of a response's headers."""
+    """Read the HTTP status and the gRPC status from a response's headers or trailers."""
     fields = dict(headers)
     status = fields.get(b"grpc-status")
     return Response(
@@ -71,10 +74,13 @@ def _is_tls_refusal(error: Exception | None) -> bool:
 
 
 class ClientCall(Stream):
-    """A call under way: `await call.send(message)`, `call.end()`, `async for message in call`."""
+    """A client's call that is under way.
+
+    Send with `await call.send(message)` and `call.end()`, and read with `async for`.
+    """
 
     ends_when_sent = False
-    _is_ended = False  # by us
+    _is_ended = False  # whether this client has ended its side of the call
 
     async def send(self, message: bytes) -> None:
         """Send a message; returns when the server has room for it.
@@ -91,7 +97,7 @@ class ClientCall(Stream):
             self.connection.finish(self, _frames.frame(_frames.DATA, END_STREAM, self.id))
 
     async def only(self) -> bytes:
-        """Return the answer of a call that has one."""
+        """Wait for the end of a call that answers with one message, and return the message."""
         answer = None
         async for message in self:
             answer = message
@@ -105,10 +111,10 @@ class ClientCall(Stream):
             self.connection.reset(self.id, ErrorCode.CANCEL)
             self.refuse(RpcError(Status.CANCELLED, "cancelled by the client"))
 
-    # What the connection does.
+    # The connection calls the following methods.
 
     def headers_received(self, headers: Response, ended: bool) -> None:
-        """End the call if these are trailers."""
+        """End the call if the headers are its trailers or report an HTTP error."""
         if headers.status is not None:
             if headers.status:
                 self.error = RpcError(
@@ -127,12 +133,12 @@ class ClientCall(Stream):
         self.connection.close_stream(self)
 
     def refuse(self, error: RpcError) -> None:
-        """End the call with an error of our own."""
+        """End the call with an error that this client has found, not one from the server."""
         self.error = error
         self.connection.close_stream(self)
 
     def closed(self, reason: FrameError | None) -> None:
-        """Keep why, and free what the answer held."""
+        """Store why the stream broke as the call's error, and free the memory of its answers."""
         if reason is not None:
             kind = NotSentError if reason.code == ErrorCode.REFUSED_STREAM else RpcError
             self.error = kind(Status.UNAVAILABLE, str(reason))
@@ -152,12 +158,12 @@ class ClientConnection(Connection[Response]):
         self._nap: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Open the conversation."""
+        """Send the preface and the settings, and start the ticks."""
         super().connection_made(transport)
         self.loop.call_later(1.0, self.tick)
 
     def tick(self) -> None:
-        """Do what is due every second."""
+        """Check the connection's timeouts, and schedule the next tick, later if it is idle."""
         if not self._transport.is_closing():
             super().tick()
             is_idle = not (self.streams or self.is_draining or self.is_closing or self.unsent_bytes)
@@ -214,13 +220,13 @@ class ClientConnection(Connection[Response]):
             raise FrameError(ErrorCode.PROTOCOL_ERROR, f"stream {stream_id} was not opened")
 
     def peer_allows(self, streams: int) -> None:
-        """Keep to the server's limit."""
+        """Note how many streams the server accepts, and wake the calls that wait for one."""
         self._allowed, self._is_greeted = streams, True
         for _ in range(len(self._waiting)):
             self._wake_next()
 
     def peer_leaves(self, last_stream: int) -> None:
-        """Give back the calls that the server will not look at."""
+        """Handle GOAWAY: fail the calls that the server will ignore, so that they are resent."""
         self.is_draining = True
         for stream in list(self.streams.values()):
             if stream.id > last_stream:
@@ -229,7 +235,7 @@ class ClientConnection(Connection[Response]):
         self._shut_if_done()
 
     def close_stream(self, stream: Stream, reason: FrameError | None = None) -> None:
-        """Let a call in that waits for a free stream."""
+        """Close a stream, and wake the next call that waits for a free stream."""
         super().close_stream(stream, reason)
         self._wake_next()
 
@@ -239,7 +245,7 @@ class ClientConnection(Connection[Response]):
         if not self._is_greeted:
             doubt = "do both sides use TLS, and does the server accept your certificate?"
             text = f"{exc or 'closed'}; {doubt}"
-            if _is_tls_refusal(exc):  # with TLS 1.3, it comes after the client's handshake
+            if _is_tls_refusal(exc):  # with TLS 1.3, a refusal comes after the client's handshake
                 for call in [*self.streams.values()]:
                     call.refuse(NotSentError(Status.UNAVAILABLE, text, is_lasting=True))
             exc = ConnectionError(text)
@@ -263,7 +269,7 @@ class Channel:
 
     Args:
         address: `HOST:PORT`, or `unix:/PATH`.
-        ssl_context: encrypts; the channel sets its ALPN protocols.
+        ssl_context: enables TLS. The channel sets the context's ALPN protocols.
         limits: what the server may send.
     """
 
@@ -280,7 +286,7 @@ class Channel:
         self._memory = Total(self._limits.total_bytes)
         self._connection: ClientConnection | None = None
         self._connections: WeakSet[ClientConnection] = WeakSet()
-        """The current connection, and replaced ones that still carry calls."""
+        """The current connection, and earlier connections that still carry calls."""
         self._connecting = asyncio.Lock()
         self._is_closed = False
         if ssl_context is not None:
@@ -293,7 +299,7 @@ class Channel:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connection; calls under way fail, and later ones."""
+        """Close the connection. Calls under way fail, and so do later calls."""
         self._is_closed = True
         if self._connection is not None:
             self.disconnect()
@@ -321,7 +327,8 @@ class Channel:
 
         Raises:
             NotSentError: the server has not seen the request.
-            RpcError: it refused, or it is unknown whether the request was carried out.
+            RpcError: the server has refused the request, or it is unknown whether the request was
+                carried out.
         """
         async with self._limited(timeout) as started:
             headers = self._headers(path, timeout, metadata)
@@ -349,7 +356,7 @@ class Channel:
 
         Raises:
             NotSentError: the server has not seen the call.
-            RpcError: it refused, or the connection broke.
+            RpcError: the server has refused the call, or the connection broke.
         """
         async with self._limited(timeout) as started:
             started.append(await self.open(path, timeout, metadata))
@@ -363,7 +370,7 @@ class Channel:
 
     @contextlib.asynccontextmanager
     async def _limited(self, seconds: float | None) -> AsyncIterator[list[ClientCall]]:
-        """Cancel the calls that were started when the time is over, or at the end."""
+        """Limit the time of a block, and cancel at its end the calls in the yielded list."""
         started: list[ClientCall] = []
         try:
             async with asyncio.timeout(seconds) as timer:
@@ -385,12 +392,13 @@ class Channel:
         return headers + _encoded(metadata) if metadata else headers
 
     async def _connect(self) -> ClientConnection:
-        """Return the connection, or a new one."""
+        """Return the current connection, or connect again if there is none or it is closing."""
         connection = self._connection
         if connection is not None and not connection.is_draining:
             return connection
         try:
-            # The wait for another call's attempt counts, so that a queue of calls fails together.
+            # The timeout includes the wait for another call's attempt to connect, so that queued
+            # calls fail together and not one timeout after another.
             async with asyncio.timeout(self._limits.handshake_s), self._connecting:
                 if self._connection is connection:  # otherwise another call was faster
                     self._connection = await self._new_connection()
@@ -421,7 +429,7 @@ class Channel:
 
 @functools.lru_cache(1000)
 def _headers(is_secure: bool, authority: str, path: str, seconds: float | None) -> bytes:
-    """Return a request's headers: the same bytes for the same call, which servers remember."""
+    """Encode a request's headers. Equal calls get equal bytes, which a server decodes only once."""
     fields = {
         ":path": path, ":authority": authority, "te": "trailers", "content-type": "application/grpc"
     }  # fmt: skip

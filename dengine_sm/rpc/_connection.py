@@ -1,4 +1,4 @@
-"""An HTTP/2 connection: frames in and out, flow control, and floods refused."""
+"""An HTTP/2 connection: reading and writing frames, flow control, and the limit on floods."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from dengine_sm.rpc._limits import Limits, Memory, Total
 from dengine_sm.rpc._stream import Stream
 
 _WRITE = 256 << 10
-"""Bytes to send at once."""
+"""The bytes that `pump` sends before it gives other connections a turn."""
 _VIEW_SHARE = 8
-"""The rest of a message is copied when it is less than this part: a view keeps all its bytes."""
+"""The unsent rest of a message is copied once it is less than 1/`_VIEW_SHARE` of the message.
+
+A memoryview of the rest would keep the whole message in memory.
+"""
 _GATHERED = 50
-"""Writes that wait for the end of a turn of the event loop, at most."""
+"""The number of buffered writes at which they are sent before the event loop's turn ends."""
 _RENEW_BYTES = MAX_WINDOW // 4
-"""Bytes after which the peer's window is renewed."""
+"""The received bytes after which the peer's window for the whole connection is renewed."""
 _PONG_S = 0.02
-"""Longest that the answer to a ping waits for other output."""
+"""The longest time for which the answer to a ping waits to share a packet with other output."""
 
 _PONG = FRAME_HEAD.pack(8 << 8 | _frames.PING, _frames.ACK, 0)
 _RARE_FLAGS = _frames.PADDED | _frames.WITH_PRIORITY
@@ -38,7 +41,7 @@ class Connection(asyncio.Protocol, Generic[H]):
     """
 
     preface = b""
-    """What clients say first."""
+    """The bytes that this side sends before its first frame. Only a client sends any."""
     _transport: asyncio.Transport
 
     def __init__(
@@ -55,19 +58,20 @@ class Connection(asyncio.Protocol, Generic[H]):
         self.nuisances = 0
         self.unsent_bytes = 0
         self.stalled_s = 0
-        """Time for which the peer has read nothing of that."""
+        """The seconds for which the peer has read none of the data that waits to be sent."""
         self.late: dict[Stream, None] = {}
-        """Calls to answer when the peer has read other answers."""
+        """The unary calls whose long answers are put off until the peer has read other answers."""
         self._headers = _frames.HeaderReader(parse, limits.header_bytes)
         self._rest = b""
-        self._block = b""  # the beginning of one that CONTINUATION frames go on with
+        self._block = b""  # the beginning of a header block that CONTINUATION frames complete
         self._block_flags = self._block_stream = 0
-        self._received = 0  # since the peer's window was renewed
+        self._received = 0  # bytes received since the peer's window was renewed
         self.window = WINDOW  # what we may send, on all streams together
         self.peer_window = WINDOW  # what the peer lets each new stream send
         self._ready: deque[Stream] = deque()
         self.cut_off: deque[int] = deque(maxlen=100)
-        """Streams that were ended here first: frames of the peer may still be on their way."""
+        """The ids of streams that this side ended first. The peer may still send frames for them.
+        """
         self._output: list[bytes | memoryview] = []
         self._pong = b""  # the answer to a ping, which goes with the next output
         self._pong_timer: asyncio.TimerHandle | None = None
@@ -75,19 +79,22 @@ class Connection(asyncio.Protocol, Generic[H]):
         self.is_paused = self.is_draining = self.is_closing = False
 
     def about(self, name: str) -> Any:
-        """Return what the transport knows of the peer."""
+        """Return a detail of the transport by its asyncio name, such as `peername`."""
         return self._transport.get_extra_info(name)
 
-    # What subclasses do.
+    # Subclasses implement the following method.
 
     def headers_received(self, stream_id: int, headers: H, ended: bool) -> None:
-        """Open a stream, or go on with one."""
+        """Handle a complete header block, which opens a stream or belongs to an open stream."""
         raise NotImplementedError
 
     # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Grant the whole connection the largest window: streams are what is limited."""
+        """Send the settings, and grant the connection the largest window.
+
+        The peer's input is limited by the window of each stream instead.
+        """
         self._transport = transport  # type: ignore[assignment]  # asyncio's own signature
         self.loop = asyncio.get_running_loop()
         self.write(
@@ -134,11 +141,11 @@ class Connection(asyncio.Protocol, Generic[H]):
             self.flush()
 
     def pause_writing(self) -> None:
-        """Keep data until the peer reads."""
+        """Hold back further data, because the transport's buffer is full."""
         self.is_paused = True
 
     def resume_writing(self) -> None:
-        """Go on sending."""
+        """Send the data that was held back, because the transport's buffer has room again."""
         self.is_paused = False
         self.pump()
 
@@ -294,7 +301,7 @@ class Connection(asyncio.Protocol, Generic[H]):
         """Take note of how many streams the peer accepts."""
 
     def peer_leaves(self, last_stream: int) -> None:
-        """Take note that the peer ignores later streams."""
+        """Handle GOAWAY, by which the peer says that it ignores streams after `last_stream`."""
 
     def _check_not_idle(self, stream_id: int) -> None:
         if (stream_id > self.last_stream and not self.is_draining) or not stream_id:
@@ -329,10 +336,10 @@ class Connection(asyncio.Protocol, Generic[H]):
             else:
                 self.flush()
         elif len(self._output) >= _GATHERED and not self._is_corked:
-            self.flush()  # the peer can work on these meanwhile
+            self.flush()  # the peer can work on these frames while more are made
 
     def flush(self) -> None:
-        """Hand what was written to the transport."""
+        """Pass the buffered frames to the transport in one write."""
         self._is_flushing = False
         if self._output:
             output = self._pong + b"".join(self._output)
@@ -366,14 +373,15 @@ class Connection(asyncio.Protocol, Generic[H]):
             self._shut()
 
     def _shut(self) -> None:
-        """Send what is written, and nothing more.
+        """Send the buffered frames, and then close the sending side of the connection.
 
-        Closing at once could destroy it: TCP resets a connection that has unread input.
+        Closing the whole socket could lose those frames, because TCP resets a connection that is
+        closed with unread input.
         """
         self.flush()
         if not self.is_closing:
             self.is_closing = True
-            self.silent_s = self.limits.idle_s - 2  # then `tick` ends it
+            self.silent_s = self.limits.idle_s - 2  # so `tick` ends the connection within seconds
             try:
                 self._transport.write_eof()
             except (NotImplementedError, OSError):  # TLS; the peer has gone
@@ -389,7 +397,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             stream.window = size
 
     def send(self, stream: Stream, data: bytes) -> None:
-        """Send data as windows and the peer's reading allow."""
+        """Send a stream's data. Queue what flow control or a slow peer does not allow yet."""
         size = len(data)
         if (
             size <= min(MAX_FRAME, self.window, self.peer_window + stream.credit)
@@ -414,7 +422,7 @@ class Connection(asyncio.Protocol, Generic[H]):
                 self.close_stream(stream)
 
     def drop_unsent(self, stream: Stream) -> None:
-        """Forget data that is not worth sending any more."""
+        """Discard a stream's unsent data, and retry the answers that were put off."""
         self._count_unsent(-len(stream.unsent))
         stream.unsent = memoryview(b"")
         if self.late:
@@ -446,7 +454,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             self._ready.append(stream)
 
     def pump(self) -> None:
-        """Send a frame of each stream in turn."""
+        """Send the queued data, one frame of each stream in turn, as far as the windows allow."""
         gathered = 0
         was_corked, self._is_corked = self._is_corked, True
         while self._ready and not self.is_paused and gathered < _WRITE:
@@ -457,7 +465,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             self._ready.popleft()
             stream.is_ready = False
             if not stream.unsent or allowed <= 0:
-                continue  # until its own window opens
+                continue  # the stream is queued again when its own window opens
             data, stream.unsent = stream.unsent[:allowed], stream.unsent[allowed:]
             size = len(data)
             self.window -= size
@@ -477,7 +485,7 @@ class Connection(asyncio.Protocol, Generic[H]):
                 if stream.ending:
                     self.finish(stream, stream.ending)
         if gathered >= _WRITE:
-            self.loop.call_soon(self.pump)  # after other connections
+            self.loop.call_soon(self.pump)  # other connections get their turn first
         self._is_corked = was_corked
         if not was_corked:
             self.flush()
@@ -493,11 +501,11 @@ class Connection(asyncio.Protocol, Generic[H]):
                 self._shut_if_done()
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection at once, and discard its buffered output."""
         self._transport.abort()
 
     def tick(self) -> None:
-        """Do what is due every second: end silent connections, and forgive floods that ended."""
+        """Run once a second: end a silent connection, and reset the count of useless frames."""
         self.nuisances = 0
         self.silent_s += 1
         if self.silent_s > self.limits.idle_s:
@@ -524,7 +532,7 @@ def _check_size(payload: bytes, size: int) -> None:
 
 
 def _check_priority(stream_id: int, payload: bytes) -> None:
-    """Refuse malformed priorities; others are ignored."""
+    """Refuse a malformed priority. Well-formed priorities are ignored."""
     _check_size(payload, 5)
     if not stream_id:
         raise _broken("PRIORITY without a stream")

@@ -14,7 +14,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_HEAD = struct.Struct(">IBI")  # length and kind, flags, stream
 MAX_FRAME = 16_384
 WINDOW = 65_535
-"""What each side may send on a stream until the other grants more."""
+"""The bytes that each side may send on a stream until the other side grants more."""
 MAX_WINDOW = (1 << 31) - 1
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS = 0, 1, 2, 3, 4
@@ -45,7 +45,7 @@ class ErrorCode(enum.IntEnum):
 
 
 class FrameError(Exception):
-    """The peer broke the protocol: ends one stream, or with stream 0 the connection."""
+    """An HTTP/2 error that ends one stream, or the whole connection if `stream_id` is 0."""
 
     def __init__(self, code: int, reason: str, stream_id: int = 0) -> None:
         super().__init__(reason)
@@ -64,7 +64,7 @@ def settings(values: dict[int, int]) -> bytes:
 
 
 def header_block(headers: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """Encode headers without the peer's table, so that a block can be kept and sent again."""
+    """Encode headers without HPACK's dynamic table, so that the block can be sent again later."""
     return b"".join(
         b"\0" + bytes(encode_integer(len(name), 7)) + name + bytes(encode_integer(len(value), 7))
         + value
@@ -94,14 +94,14 @@ def unpadded(flags: int, payload: bytes) -> bytes:
 
 
 class HeaderReader(Generic[T]):
-    """Decodes header blocks, once each.
+    """Decodes header blocks, and caches the results.
 
-    Clients repeat the same few blocks, which mean the same as long as the table that they refer
-    to does not change.
+    Clients repeat the same few blocks. A block keeps its meaning as long as HPACK's dynamic table,
+    to which it refers, does not change.
 
     Args:
-        parse: turns the headers of a block into what is kept.
-        max_bytes: of a block's headers, decoded.
+        parse: turns the headers of a block into the value that is returned and cached.
+        max_bytes: the size limit of a block's decoded headers.
     """
 
     def __init__(self, parse: Callable[[Sequence[tuple[bytes, bytes]]], T], max_bytes: int) -> None:

@@ -1,4 +1,4 @@
-"""What peers may use."""
+"""The limits on the memory, connections and time that peers may use, and the count of memory."""
 
 from __future__ import annotations
 
@@ -12,36 +12,45 @@ from dengine_sm.rpc._frames import WINDOW
 
 
 def _most_connections() -> int:
-    """Leave a part of the process's descriptors for its files."""
+    """Return the default limit of connections, which leaves a quarter of the descriptors free."""
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return min(20_000, descriptors * 3 // 4)
 
 
 @attrs.frozen(kw_only=True)
 class Limits:
-    """What the other side may use. Times are in seconds."""
+    """The limits on what the other side of a connection may use. Times are in seconds."""
 
     connections: int = attrs.field(factory=_most_connections)
     streams: int = 1_000
-    """Calls at a time on one connection."""
+    """The maximum number of concurrent calls on one connection."""
     message_bytes: int = 4 << 20
-    """Of one message, unpacked."""
+    """The size limit of one message, after decompression."""
     connection_bytes: int = 80 << 20
-    """Received from one connection and not yet answered. Large messages wait for half of it."""
+    """The limit on the bytes that one connection has received and not yet answered.
+
+    A large message waits until it fits into half of this limit.
+    """
     total_bytes: int = 160 << 20
-    """The same for all connections."""
+    """The limit on the bytes that all connections together have received and not yet answered."""
     output_bytes: int = 64 << 20
-    """Answers that are not read yet, on all connections. Clients that do not read get a quarter."""
+    """The limit on the bytes of answers that clients have not read yet, on all connections.
+
+    Stalled clients (see `unread_s`) may together hold a quarter of this limit.
+    """
     unread_s: float = 10.0
-    """After which a client that has read nothing of an answer does not read."""
+    """The time after which a client that reads nothing of a waiting answer counts as stalled."""
     header_bytes: int = 16 << 10
     handshake_s: float = 10.0
     upload_s: float = 60.0
-    """For a message to arrive. A large one may first wait as long to be let in."""
+    """The time that a message may take to arrive.
+
+    Before that, a large message may wait for free memory for the same time.
+    """
     idle_s: float = 300.0
-    """Silence after which a connection is closed. With calls under way it is asked first."""
+    """The silence after which a connection is closed. If it has calls, the peer is pinged first."""
     nuisances: int = 10_000
-    """Frames without use that one connection may send in a second."""
+    """How many frames without a call's data, such as pings, a peer may send in a second."""
 
     def __attrs_post_init__(self) -> None:
         if not 4 * self.message_bytes <= self.connection_bytes <= self.total_bytes:
@@ -52,7 +61,7 @@ class Limits:
 
 
 class Total:
-    """Bytes that were received on all connections and not yet answered."""
+    """Counts the bytes that all connections have received and not yet answered."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -62,7 +71,7 @@ class Total:
         self.waiting: deque[Callable[[], bool]] = deque()
 
     def offer(self) -> None:
-        """Let messages enter that wait, up to the first that finds no room."""
+        """Admit the large messages that wait for memory, until one of them does not fit."""
         for _ in range(len(self.waiting)):
             enter = self.waiting.popleft()
             if not enter():
@@ -71,7 +80,7 @@ class Total:
 
 
 class Memory:
-    """Bytes that were received on one connection and not yet answered."""
+    """Counts the bytes that one connection has received and not yet answered."""
 
     def __init__(self, limit: int, total: Total) -> None:
         self.held = 0
@@ -79,7 +88,11 @@ class Memory:
         self._total = total
 
     def hold(self, size: int, share: int = 1) -> bool:
-        """Count bytes if a `share` of both limits has room, and return whether it has."""
+        """Reserve `size` bytes if they fit, and return whether they do.
+
+        They must fit into 1/`share` of both this connection's limit and the limit of all
+        connections.
+        """
         total = self._total
         if self.held + size > self._limit // share or total.held + size > total.limit // share:
             return False
@@ -88,7 +101,7 @@ class Memory:
         return True
 
     def release(self, size: int) -> None:
-        """Count bytes as answered."""
+        """Free `size` reserved bytes, and admit the messages that wait for memory."""
         self.held -= size
         self._total.held -= size
         if self._total.waiting:
@@ -98,8 +111,8 @@ class Memory:
         """Call `enter` now and whenever memory becomes free, until it returns True.
 
         Returns:
-            False if too many wait: each holds the beginning of a message, and together they must
-            leave room for a whole one.
+            False if too many messages wait already. Each holds its first bytes in memory, and
+            together they must leave room for a whole message.
         """
         waiting = self._total.waiting
         if enter():

@@ -17,7 +17,7 @@ from dengine_sm.rpc import _unix
 
 _BACKLOG = 1024
 _AT_ONCE = 128
-"""Connections that are accepted before other work gets its turn."""
+"""How many connections are accepted in a row before other work gets its turn."""
 _RETRY_S = 0.1
 _WARNING_S = 60.0
 
@@ -27,12 +27,12 @@ logger = logging.getLogger("dengine_sm.rpc")
 class Listener:
     """Listens on all addresses of a host name.
 
-    The event loop's own server accepts a whole backlog before a protocol can refuse any of it, and
-    hides connections during their TLS handshake.
+    asyncio's own server is not used, because it accepts a whole backlog before a protocol can
+    refuse any connection, and it hides connections during their TLS handshake.
 
     Args:
-        protocol: called for each connection.
-        ssl_context: encrypts.
+        protocol: creates the protocol of each new connection.
+        ssl_context: enables TLS.
         handshake_s: time limit of the TLS handshake.
     """
 

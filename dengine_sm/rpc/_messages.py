@@ -34,7 +34,7 @@ class Status(enum.IntEnum):
 
     @property
     def go_name(self) -> str:
-        """Its name in Go, which etcd's messages and metrics have, such as `NotFound`."""
+        """The status's name in Go, such as `NotFound`, which etcd's messages and metrics use."""
         if self in (Status.OK, Status.CANCELLED):
             return "OK" if self is Status.OK else "Canceled"
         return self.name.title().replace("_", "")
@@ -48,7 +48,8 @@ class RpcError(Exception):
         self.status = status
         self.message = message
         self.is_lasting = is_lasting
-        """Whether waiting cannot help. It travels as a trailer, which other clients ignore."""
+        """Whether a later retry would fail too. It is sent as a trailer that other clients ignore.
+        """
 
 
 LASTING_TRAILER = b"dengine-sm-lasting"

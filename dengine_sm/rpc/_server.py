@@ -23,12 +23,12 @@ from dengine_sm.rpc._unix import path_in
 from dengine_sm.rpc._web import Http1Connection, Http1Reader, WebCall, WebHandler, not_found
 
 _SLOWEST_BYTES_PER_S = 4 << 20
-"""At which a client may read an oversized answer while others wait."""
+"""The lowest rate at which a client may read an oversized answer while other calls wait."""
 
 
 @attrs.frozen
 class _Oversized:
-    """An answer of more than a quarter of `output_bytes`."""
+    """An answer that is being sent, and is larger than a quarter of `Limits.output_bytes`."""
 
     sender: ServerConnection | Http1Connection
     rest: Stream | Http1Connection
@@ -49,7 +49,7 @@ class ServerConnection(Connection[Request]):
         self._server = server
 
     def headers_received(self, stream_id: int, headers: Request, ended: bool) -> None:
-        """Start a call, or end its request."""
+        """Start a call for new headers, or end the request of an open call for trailers."""
         if stream_id <= self.last_stream:
             self._trailers_received(stream_id, headers, ended)
             return
@@ -88,7 +88,7 @@ class ServerConnection(Connection[Request]):
         call.end_received()
 
     def send(self, stream: Stream, data: bytes) -> None:
-        """Send data, and make room for it before."""
+        """Send a stream's data, after letting the server enforce its limit on unread output."""
         self._server.make_room(self, len(data), stream)
         super().send(stream, data)
 
@@ -98,13 +98,13 @@ class ServerConnection(Connection[Request]):
         return self._server.backlog_bytes(self)
 
     def cancel(self) -> None:
-        """Cancel the calls; their clients are told."""
+        """End all calls of the connection with UNAVAILABLE, because the server stops."""
         for stream in list(self.streams.values()):
             assert isinstance(stream, Call)
             stream.refuse(RpcError(Status.UNAVAILABLE, "the server stops"))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the calls."""
+        """Cancel the connection's calls, and remove the connection from the server."""
         super().connection_lost(exc)
         self._server.forget(self)
 
@@ -117,7 +117,7 @@ class Server:
         streaming: handlers of the other calls.
         address: `HOST:PORT`; port 0 takes any free one. Or `unix:/PATH` of a new socket file.
         web: answers HTTP requests that are not gRPC, on the same port.
-        ssl_context: encrypts; the server sets its ALPN protocols.
+        ssl_context: enables TLS. The server sets the context's ALPN protocols.
         limits: what clients may use.
     """
 
@@ -135,7 +135,7 @@ class Server:
         self.streaming = streaming or {}
         self.web = web
         self.address = address
-        """`HOST:PORT`, with the real port once the server listens."""
+        """The server's address. Once the server listens, `HOST:PORT` has the real port."""
         self.limits = limits or Limits()
         self.memory = Total(self.limits.total_bytes)
         self.connections: set[ServerConnection | Http1Connection | _Door] = set()
@@ -186,7 +186,7 @@ class Server:
         self._ticking.cancel()
 
     async def _empty_within(self, seconds: float) -> None:
-        """Wait until all connections are closed, but not longer."""
+        """Wait until all connections are closed, but at most for `seconds`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while self.connections:
@@ -205,9 +205,10 @@ class Server:
     def make_room(
         self, sender: ServerConnection | Http1Connection, size: int, stream: Stream | None = None
     ) -> None:
-        """Close the connection that leaves most unread, if there is too much of it.
+        """Abort the connection with the most unread output, if the total is over the limit.
 
-        One oversized answer at a time does not count, or it could never be delivered.
+        `sender` calls this before it sends `size` bytes. One oversized answer at a time does not
+        count against the limit, because it could otherwise never be delivered.
         """
         unsent, limit = self.memory.unsent, self.limits.output_bytes
         if unsent > limit and unsent - self._oversized_bytes() > limit:
@@ -220,7 +221,10 @@ class Server:
                 self._oversized = _Oversized(sender, rest, size, time.monotonic() + allowed_s)
 
     def _present_oversized(self) -> _Oversized | None:
-        """Return the oversized answer until its last byte is sent, which keeps all in memory."""
+        """Return the oversized answer that is being sent, or None.
+
+        An answer counts until its last byte is sent, because its unsent rest keeps it in memory.
+        """
         one = self._oversized
         if one is not None and not (one.sender in self.connections and one.unsent_bytes):
             self._oversized = None
@@ -238,7 +242,8 @@ class Server:
     async def wait_for_room(self) -> None:
         """Return when no oversized answer is being sent; disconnect a reader that is too slow."""
         while True:
-            await asyncio.sleep(0.05)  # first, so that an answer that was just returned is seen
+            # Sleep before looking, so that an answer that a handler has just returned is seen.
+            await asyncio.sleep(0.05)
             one = self._present_oversized()
             if one is None:
                 return
@@ -273,14 +278,14 @@ class _Door(asyncio.Protocol):
         self._age_s = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait, if there is room for one more."""
+        """Register the connection, and abort it if the server has too many already."""
         self._transport = transport  # type: ignore[assignment]  # asyncio's own signature
         if len(self._server.connections) >= self._server.limits.connections:
             self._transport.abort()
         self._server.connections.add(self)
 
     def data_received(self, data: bytes) -> None:
-        """Hand over to the protocol that the client speaks."""
+        """Pass the connection to HTTP/2 or HTTP/1.1, once its first bytes tell which it speaks."""
         self._data += data
         protocol: asyncio.Protocol
         if not self._data.startswith(PREFACE[: len(self._data)]):
@@ -300,17 +305,17 @@ class _Door(asyncio.Protocol):
         protocol.data_received(self._data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Make room."""
+        """Remove the connection from the server's connections."""
         self._server.forget(self)
 
     def tick(self) -> None:
-        """Do not wait for ever."""
+        """Run once a second, and abort the connection if its first bytes take too long."""
         self._age_s += 1
         if self._age_s > self._server.limits.handshake_s:
             self.abort()
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection at once."""
         self._transport.abort()
 
     leave = cancel = abort

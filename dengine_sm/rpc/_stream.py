@@ -16,42 +16,48 @@ if TYPE_CHECKING:
     from dengine_sm.rpc._connection import Connection
 
 _OVERHEAD = 64
-"""Bytes that even an empty message takes."""
+"""The bytes of memory that are counted for each message in addition to its length."""
 _PREFIX_BYTES, _unpack_prefix = PREFIX.size, PREFIX.unpack_from
 
 
 class Stream:
-    """Messages in both directions, with bounded memory.
+    """An HTTP/2 stream that carries gRPC messages in both directions, with bounded memory.
 
-    A small message is let in at once or refused. A large one is let in when there is room for all
-    of it, so that uploads which share the memory never wait for each other half-way.
+    A small message is admitted at once or refused. A large message is admitted only when there is
+    memory for all of it, so that half-received uploads never wait for each other's memory.
     """
 
     is_received = False
-    """The peer has sent everything."""
+    """Whether the peer has ended its side of the stream."""
     is_closed = False
     error: RpcError | None = None
-    """What the call ended with, if not with success."""
+    """The error with which the call has ended, or None."""
     read_ahead_bytes = WINDOW
-    """How much the peer may send beyond the messages that were taken, from the next one on."""
+    """The bytes that the peer may send ahead of the reader.
 
-    # Kept by the connection.
+    A new value takes effect when the reader takes the next message.
+    """
+
+    # The connection maintains the following attributes.
     credit = 0
-    """What the peer granted beyond its initial window, less what was sent."""
+    """The bytes that the peer has granted beyond its initial window, minus the bytes sent."""
     window = WINDOW
-    """What the peer may still send."""
+    """The bytes that the peer may still send on this stream."""
     unsent = memoryview(b"")
     ending = b""
     """Frames that follow the unsent data and end our side."""
     ends_when_sent = True
-    """A server is done when it has answered; a client waits for the answer."""
-    is_ready = False
-    """Queued for sending."""
+    """Whether the stream closes once this side has sent its end.
 
-    _parts: list[bytes] | None = None  # of a message that is not complete
+    That is so on a server, whereas a client still waits for the answer.
+    """
+    is_ready = False
+    """Whether the stream is in the connection's queue of streams that have data to send."""
+
+    _parts: list[bytes] | None = None  # the received parts of an incomplete message
     _have = _need = 0
     _is_let_in = False
-    _age_s = 0  # of that message
+    _age_s = 0  # the seconds for which the incomplete message has been arriving
     _held = 0
     _messages: deque[bytes] | None = None
     _queued = 0  # bytes in _messages
@@ -74,13 +80,13 @@ class Stream:
         self.wake()
 
     def end_received(self) -> None:
-        """End `async for`."""
+        """Handle the end of the peer's input, which ends `async for` over the messages."""
         if self._parts:
             self.refuse(RpcError(Status.INTERNAL, "the last message is not complete"))
         self.wake()
 
     def closed(self, reason: FrameError | None) -> None:
-        """Free what the call holds; without a reason, it has ended as it should."""
+        """Free the call's memory and wake its waiters. `reason` is None after a normal end."""
         if self._held:
             self.connection.memory.release(self._held)
             self._held = 0
@@ -88,7 +94,7 @@ class Stream:
             self.wake()
 
     def data_received(self, data: bytes) -> None:
-        """Cut what is received into messages."""
+        """Split the payload of a DATA frame into messages, and keep an incomplete rest."""
         length, limit = len(data) - _PREFIX_BYTES, self.connection.limits.message_bytes
         if self._parts:
             self._parts.append(data)
@@ -120,11 +126,14 @@ class Stream:
 
     @property
     def is_arriving(self) -> bool:
-        """Whether the end of a message is missing."""
+        """Whether a message has been received only in part."""
         return bool(self._parts)
 
     def tick(self) -> None:
-        """Refuse, every second, what takes too long to arrive: it holds memory."""
+        """Run once a second, and refuse the call if a message holds memory for too long.
+
+        A message may take `upload_s` to arrive.
+        """
         if self.is_arriving:
             self._age_s += 1
             if self._age_s > self.connection.limits.upload_s:
@@ -145,7 +154,10 @@ class Stream:
                 self.connection.widen(self, missing)
 
     def _enter(self, size: int, missing: int) -> bool:
-        """Let in the rest of a large message, if there is room."""
+        """Try to reserve memory for the rest of a large message, and let the peer send it.
+
+        Return False if the message has to go on waiting for memory.
+        """
         if self.is_closed:
             return True
         if not self.connection.memory.hold(size, share=2):
@@ -167,7 +179,7 @@ class Stream:
         self.refuse(RpcError(Status.RESOURCE_EXHAUSTED, text))
 
     def _unpack(self, message: bytes) -> bytes:
-        """Decompress gzip or deflate, up to the limit."""
+        """Decompress a gzip or deflate message; refuse the call if it is malformed or too big."""
         limit = self.connection.limits.message_bytes
         unpacked, decompressor = b"", zlib.decompressobj(wbits=47)
         with contextlib.suppress(zlib.error):
@@ -210,7 +222,7 @@ class Stream:
         return bool(self._messages)
 
     def check_open(self) -> None:
-        """Raise what the call ended with."""
+        """Raise the error with which the call has ended, if there is one."""
         if self.error is not None:
             raise self.error
 

@@ -12,7 +12,7 @@ from dengine_sm._base.forks import uninherited
 from dengine_sm._base.platform import DESCRIPTORS
 
 _LONGEST_PATH_BYTES = 103
-"""The limit of macOS; that of Linux is 107."""
+"""The longest path that fits a socket address on macOS. Linux allows 107 bytes."""
 
 
 def path_in(address: str) -> str | None:
@@ -21,7 +21,10 @@ def path_in(address: str) -> str | None:
 
 
 def listen(path: str, backlog: int = 1024) -> socket.socket:
-    """Create a socket file for this user alone; its directory should be private as well."""
+    """Listen on a new socket file that only this user can open.
+
+    The file's directory should be private as well.
+    """
     with _new_socket() as listening, _shortened(path) as short:
         listening.bind(short)
         os.chmod(path, 0o600)
@@ -30,7 +33,7 @@ def listen(path: str, backlog: int = 1024) -> socket.socket:
 
 
 def connect(path: str) -> socket.socket:
-    """Connect at once, or raise OSError."""
+    """Connect to a Unix socket without waiting, or raise OSError."""
     with _new_socket() as connection, _shortened(path) as short:
         connection.connect(short)
     return connection
@@ -49,7 +52,7 @@ def _new_socket() -> Iterator[socket.socket]:
 
 @contextmanager
 def _shortened(path: str) -> Iterator[str]:
-    """Yield a name of the same file that fits a socket address."""
+    """Yield a path to the same file as `path` that is short enough for a socket address."""
     if len(os.fsencode(path)) <= _LONGEST_PATH_BYTES:
         yield path
         return

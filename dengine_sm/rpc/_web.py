@@ -21,11 +21,14 @@ if TYPE_CHECKING:
     from dengine_sm.rpc._server import Server
 
 Answer = tuple[int, Mapping[str, str], bytes | AsyncIterator[bytes]]
-"""Status, headers and body. A stream that raises `ConnectionAbortedError` is broken off."""
-WebHandler = Callable[[str, str, Mapping[str, str], bytes], Awaitable[Answer]]
-"""Answers `(method, path, headers, body)`.
+"""The status, headers and body of an HTTP response.
 
-The path comes without its query, and names of headers in lower case.
+If a streamed body raises `ConnectionAbortedError`, the response is broken off.
+"""
+WebHandler = Callable[[str, str, Mapping[str, str], bytes], Awaitable[Answer]]
+"""A handler of plain HTTP, which is called with `(method, path, headers, body)`.
+
+The path comes without its query, and the names of the headers are in lower case.
 """
 
 client_host: ContextVar[str] = ContextVar("client_host", default="")
@@ -37,7 +40,7 @@ url_query: ContextVar[str] = ContextVar("url_query", default="")
 
 
 async def not_found(method: str, path: str, headers: Mapping[str, str], body: bytes) -> Answer:
-    """Answer when there is nothing but gRPC."""
+    """Answer every plain HTTP request with 404, on a server that serves only gRPC."""
     return _text(404, "only gRPC is served here")
 
 
@@ -61,7 +64,7 @@ async def _answer(
 
 
 class WebCall(Call):
-    """A plain request over HTTP/2."""
+    """A request over HTTP/2 that is not a gRPC call."""
 
     def data_received(self, data: bytes) -> None:
         """Keep a part of the body."""
@@ -83,7 +86,7 @@ class WebCall(Call):
             size += len(part)
             if size > self.connection.limits.message_bytes:
                 raise RpcError(Status.RESOURCE_EXHAUSTED, "the body is too large")
-            if not self._hold(len(part)):  # reading has released it
+            if not self._hold(len(part)):  # `async for` has released the part's memory
                 return
         if request.headers.get("content-length", str(size)) != str(size):
             self.connection.reset(self.id, ErrorCode.PROTOCOL_ERROR)
@@ -96,7 +99,8 @@ class WebCall(Call):
         if request.method == "HEAD":
             return
         if isinstance(body, bytes):
-            if not self.is_closed:  # without waiting, which would keep all of it in memory
+            # Do not wait until the body is sent, because waiting would keep all of it in memory.
+            if not self.is_closed:
                 self.connection.send(self, body)
             return
         try:
@@ -136,19 +140,19 @@ class WebCall(Call):
 
 
 class Http1Reader(asyncio.StreamReader):
-    """Tells at once when the client has left, also while nothing is read."""
+    """A reader that calls `when_left` as soon as the client leaves, even while nobody reads."""
 
     def __init__(self) -> None:
         super().__init__()
         self.when_left: Callable[[], None] = lambda: None
 
     def feed_eof(self) -> None:
-        """Take note of the end."""
+        """Report that the client has closed the connection."""
         super().feed_eof()
         self.when_left()
 
     def set_exception(self, exc: Exception) -> None:
-        """Take note of a broken connection."""
+        """Report that the connection has broken."""
         super().set_exception(exc)
         self.when_left()
 
@@ -170,32 +174,32 @@ class Http1Connection:
         self._answering: asyncio.Task[None] | None = None
 
     def leave(self) -> None:
-        """Close after the answer under way."""
+        """Close the connection after the current answer, or now if it is idle."""
         self._is_leaving = True
         if self._http.our_state is h11.IDLE:
             self._writer.close()
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection at once."""
         self._writer.transport.abort()
 
     cancel = abort
 
     def tick(self) -> None:
-        """Close if answers are not read; cancel the handler if the client has left."""
+        """Run once a second: abort if answers stay unread, and cancel a departed client's call."""
         before = self.unsent_bytes
         self._count_unsent()
         self.stalled_s = self.stalled_s + 1 if before == self.unsent_bytes > 0 else 0
         if self.stalled_s > self._limits.idle_s:
             self.abort()
         has_left = self._reader.at_eof() or self._reader.exception() is not None
-        if has_left:  # perhaps before the handler began
+        if has_left:  # the client may have left before the handler began
             self._client_left()
 
     def _client_left(self) -> None:
         if self._answering is not None:
             self._answering.cancel()
-            self._answering = None  # a second time would disturb the cleaning up
+            self._answering = None  # a second cancellation would interrupt the handler's cleanup
 
     async def serve(self) -> None:
         """Read requests and answer them, one after the other."""
@@ -211,7 +215,7 @@ class Http1Connection:
                     with self._while_connected():
                         answer = await _answer(self._server.web, *request)
                     await self._send(request[0], answer)
-                    del answer  # it can be large, and the connection idle for long
+                    del answer  # an answer can be large, and the connection may idle for long
                     self._memory.release(self._memory.held)
                     if self._http.our_state is self._http.their_state is h11.DONE:
                         self._http.start_next_cycle()
@@ -221,10 +225,10 @@ class Http1Connection:
             finally:
                 self._memory.release(self._memory.held)
                 self._writer.close()
-                await self._writer.wait_closed()  # it sends the rest before
+                await self._writer.wait_closed()  # the transport first sends its buffer
 
     async def _read(self) -> tuple[str, str, dict[str, str], bytes] | None:
-        """Return method, path, headers and body; None if the client has left."""
+        """Read a request's method, path, headers and body; return None if the client has left."""
         request, parts = None, []
         while True:
             event = self._http.next_event()
