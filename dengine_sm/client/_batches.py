@@ -1,4 +1,4 @@
-"""Requests that are made together travel together."""
+"""Combines the calls that a client makes at the same time into one request."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ _OF_ONE_CALLER = {"INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED",
 
 
 class Batcher(Generic[A]):
-    """Sends what is asked in one turn of the event loop as one request.
+    """Sends the items that callers submit in one turn of the event loop as one request.
 
     Args:
         send: returns an answer for each item, in order.
-        is_read: whether items may be sent again after the state machine raised for one of them.
+        is_read: whether the items only read. If the state machine raises for one of them, each
+            caller's items are then sent again separately.
     """
 
     def __init__(
@@ -33,11 +34,11 @@ class Batcher(Generic[A]):
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def ask(self, items: Sequence[bytes]) -> Sequence[A]:
-        """Return the answers to consecutive items.
+        """Send one caller's items, consecutively in one request, and return their answers.
 
         Raises:
-            TypeError: an item is not `bytes`. A request could not be built with it, and others
-                travel in the same one.
+            TypeError: an item is not `bytes`. It is checked here, because it would otherwise fail
+                the request that it shares with other callers.
             ClientError: from `send`.
         """
         items = tuple(items)

@@ -121,7 +121,9 @@ class Client:
         """Calls any method of the nodes, such as those of etcd's API."""
         self._commands = Batcher(self._apply)
         self.apply_typed = partial(self._apply, are_typed=True)
-        """For key-value commands, which another kind of machine refuses by name."""
+        """Sends key-value commands. For another kind of machine, the server refuses them with an
+        error that names the machine.
+        """
         self._typed_commands = Batcher(self.apply_typed)
         self._session_commands = Batcher(partial(self._apply, are_typed=True, in_session=True))
         self._reads = {
@@ -351,7 +353,7 @@ class Client:
         Raises:
             ClientError: when `outcome_known` is False, some, all or none may be applied.
         """
-        if timeout_s is not None:  # a shared request has one deadline
+        if timeout_s is not None:  # not batched, since a batch has one deadline for all callers
             return await self._apply(list(commands), timeout_s=timeout_s)
         self.servers.check_loop()
         return list(await self._commands.ask(commands))
@@ -481,7 +483,8 @@ class Client:
             session_id=session_id, sequence=sequence, command=command
         )
         try:
-            # Opening may wait for the other nodes, so one server gets all the time for it.
+            # A session request (sequence 0) may wait for the other nodes, so one server gets the
+            # whole timeout for it.
             response = await self._call(
                 request, node_pb.ApplyInSessionResponse, in_session=sequence > 0
             )
@@ -533,7 +536,10 @@ class Client:
         }
 
     async def _infer_ready(self, status: node_pb.StatusResponse) -> bool:
-        """Read the verdict of a server up to 0.6.0 from its metrics, if it serves them here."""
+        """Tell from its metrics whether a server up to 0.6.0 is ready; its status does not say.
+
+        A running server that does not offer the `Metrics` call counts as ready.
+        """
         if not status.running or json.loads(status.shared_log_json or "{}").get("cut_off"):
             return False
         try:
@@ -567,8 +573,8 @@ class Client:
                 yield piece
 
     async def _pieces(self, request: Message) -> AsyncGenerator[bytes]:
-        """Yield the bytes from the streaming method that a request is named after."""
-        await self.status()  # goes on to a server that answers
+        """Yield the bytes of the streaming method that the request's class is named after."""
+        await self.status()  # this fails over to a server that answers
         async with AsyncExitStack() as stack:
             method = type(request).__name__.removesuffix("Request")
             call = await self.servers.stream(SERVICE + method, stack)
@@ -580,7 +586,7 @@ class Client:
     async def _call(
         self, request: Message, response_type: type[Response], **options: Any
     ) -> Response:
-        """Call the method of our service that a request is named after."""
+        """Call the method of `NodeService` that the request's class is named after."""
         method = type(request).__name__.removesuffix("Request")
         return await self.servers.call(SERVICE + method, request, response_type, **options)
 
@@ -591,7 +597,7 @@ def _history(start: node_pb.Moment) -> dict[str, Any]:
 
 # For `connect`, which encodes calls in its callers' threads.
 query_encoded, send_envelope = Client._query, Client._propose_envelope
-# For the commands of operators.
+# For the command line's commands, which call methods that `Client` does not offer.
 call_service, stream_pieces = Client._call, Client._pieces
 
 
@@ -634,7 +640,7 @@ def _login(token: str | None, user: tuple[str, str] | list[str] | None) -> Mappi
 
 
 def apply_result(result: node_pb.CommandResult) -> ApplyResult:
-    """Return the result in a message."""
+    """Convert a `CommandResult` message to an `ApplyResult`."""
     outcome = Outcome.APPLIED if result.outcome == node_pb.OUTCOME_APPLIED else Outcome.REJECTED
     return ApplyResult(result.index, outcome, result.value if result.HasField("value") else None)
 

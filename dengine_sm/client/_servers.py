@@ -24,10 +24,13 @@ T = TypeVar("T")
 
 _LONGEST_PAUSE_S = 8.0
 _STREAMS = 100
-"""Most on one connection; RFC 9113 advises servers and proxies to allow at least so many."""
+"""The limit of streams on one connection. RFC 9113 advises servers to allow at least 100."""
 
 _LIMITS = Limits(message_bytes=256 << 20, connection_bytes=1 << 30, total_bytes=1 << 30)
-"""The server decides what is too large, so that a refusal always means "not done"."""
+"""The client's limits on responses, which are high so that only the server refuses for size.
+
+Such a refusal then always means that the request was not carried out.
+"""
 NOTHING_DONE = {
     Status.FAILED_PRECONDITION,
     Status.INVALID_ARGUMENT,
@@ -40,11 +43,14 @@ NOTHING_DONE = {
 }
 """Statuses that say that no command was committed."""
 _OF_ONE_SERVER = {Status.FAILED_PRECONDITION, Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED}
-"""Statuses after which another server may do better."""
+"""The statuses after which the same call may succeed at another server."""
 _OF_THE_LOGIN = {Status.UNAUTHENTICATED, Status.PERMISSION_DENIED}
-"""Statuses that are lasting, also from a proxy or an earlier release, which do not say so."""
+"""The statuses of a refused login or a missing right, for which a later retry cannot help.
+
+They count as `is_lasting` even from a proxy or an earlier release, which do not mark them.
+"""
 _NO_LEADER = "etcdserver: no leader"
-"""etcd's services say so when the log is out of reach, and no command was committed."""
+"""The message of etcd's services when the log is out of reach and no command was committed."""
 _CUT_OFF = (_NO_LEADER, "this node is cut off from the log")
 """The status messages that etcd's protocol and ours define for a node without its log."""
 
@@ -58,7 +64,7 @@ class ArgumentRefusedError(InvalidCallError):
 
 
 def new_backoff(longest_s: float = _LONGEST_PAUSE_S) -> Backoff:
-    """Return the pauses of a client that waits for its servers without a deadline."""
+    """Return the backoff for a client that waits for its servers without a deadline."""
     return Backoff(0.5, longest_s, jitter=True)
 
 
@@ -73,7 +79,7 @@ async def pause_after(error: ClientError, backoff: Backoff) -> None:
 async def until_answered(
     call: Callable[[], Awaitable[T]], longest_pause_s: float = _LONGEST_PAUSE_S
 ) -> T:
-    """Make a call that can be repeated, until a server answers."""
+    """Repeat a call, with pauses, until a server answers. The call must be safe to repeat."""
     backoff = new_backoff(longest_pause_s)
     while True:
         try:
@@ -86,10 +92,10 @@ class Servers:
     """Calls the server that answered last, and goes on at the next one when it fails.
 
     Args:
-        targets: `HOST:PORT` of each.
-        timeout_s: for each call.
-        ssl_context: encrypts.
-        metadata: sent with each call.
+        targets: the `HOST:PORT` of each server.
+        timeout_s: the time limit of each call.
+        ssl_context: enables TLS.
+        metadata: the headers that are sent with each call.
     """
 
     def __init__(
@@ -106,25 +112,32 @@ class Servers:
         self.ssl_context = ssl_context
         self.metadata = metadata
         self._with_leader = {**metadata, "hasleader": "true"}
-        """A node that is cut off from its log refuses such a call, or ends such a stream."""
+        """The metadata with etcd's `hasleader` header.
+
+        A node that is cut off from its log refuses a call with this header, and ends a stream that
+        has it.
+        """
         self._channels: list[Channel] = []
         self._streaming: Counter[tuple[int, str, Channel]] = Counter()
-        """Open streams by server, method and connection."""
+        """The number of open streams for each server, method and channel."""
         self.current = 0
         """Index of the server to ask first."""
         self._refusing: set[int] = set()
-        """The servers that have ended a stream with a lasting error, since any other error."""
+        """The indexes of the servers that have ended a stream with an `is_lasting` error.
+
+        Any other error of a stream empties the set.
+        """
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def open(self) -> None:
-        """Allow calls."""
+        """Create a channel to each server, so that calls can be made."""
         self._loop = None
         self._channels = [
             Channel(target, self.ssl_context, self._limits) for target in self.targets
         ]
 
     def check_loop(self) -> None:
-        """Refuse a call from another event loop than that of the first one."""
+        """Refuse a call that runs in another event loop than the client's first call did."""
         if self._channels:
             self._loop = self._loop or asyncio.get_running_loop()
             require_loop(self._loop, "client")
@@ -139,7 +152,9 @@ class Servers:
     async def call_fastest(
         self, path: str, request: Message, response_type: type[Response]
     ) -> Response:
-        """Ask all servers at once, and go on with the one that answers first; for reads.
+        """Send a read to all servers at once, and return the first answer.
+
+        Later calls go first to the server that gave it.
 
         Raises:
             ClientError: the last server's error.
@@ -179,20 +194,20 @@ class Servers:
         in_session: bool = False,
         timeout_s: float | None = None,
     ) -> Response:
-        """Call a server; if that fails, the others, as long as nothing can be done twice.
+        """Call a server, and after a failure the others, unless a write could then run twice.
 
-        Each server has an equal share of the time to connect, and to answer what can be repeated.
-        Any other write waits for the server that it was sent to as long as there is time.
-        Nodes that are cut off are skipped. If no other server answers, the call waits at the first
-        of them, as the log may come back in time.
+        Each server gets an equal share of the time to connect, and to answer a call that can be
+        repeated. Any other write waits for the server that it was sent to until the time is over.
+        Nodes that are cut off from the log are skipped. If no other server answers, the call waits
+        at the first skipped node, as the log may come back in time.
 
         Args:
-            path: of the method.
-            request: its argument.
-            response_type: of the answer.
+            path: the method's path.
+            request: the method's argument.
+            response_type: the message class of the answer.
             writes: whether it matters if the call is carried out twice.
             in_session: whether the caller repeats a write whose outcome is not known.
-            timeout_s: instead of the usual one.
+            timeout_s: overrides the client's time limit.
 
         Raises:
             ClientError: the last server's error.
@@ -204,7 +219,7 @@ class Servers:
         first, count = self.current, len(self._channels)
         error, refusing = self._closed(), set[int]()
         order = [*range(first, count), *range(first)]
-        for asked, index in enumerate(order):  # which may grow meanwhile
+        for asked, index in enumerate(order):  # the loop may append to `order`
             left_s = deadline_s - loop.time()
             if left_s <= 0 or not self._channels:
                 break
@@ -227,13 +242,14 @@ class Servers:
     ) -> ClientCall:
         """Start a call of any length; it fails soon after its server has become silent.
 
-        Streams of one method share connections, apart from that of the short calls.
+        Streams of one method share connections. Unary calls use a separate connection.
 
         Args:
-            path: of the method.
-            stack: ends the call, and translates its errors. The callers are async generators, and
-                an event loop that ends would close an `asynccontextmanager` beneath them.
-            needs_leader: whether it also fails when its node is cut off from the log.
+            path: the method's path.
+            stack: ends the call, and translates its errors. This method is no
+                `asynccontextmanager`, because its callers are async generators: an event loop that
+                shuts down would close the context manager's generator while they still use it.
+            needs_leader: whether the call also fails when its node is cut off from the log.
 
         Raises:
             ClientError: `code` is `UNAVAILABLE` if another try may do better.
@@ -274,9 +290,10 @@ class Servers:
         )
 
     def _failed(self, index: int, error: RpcError, refusing: set[int], writes: bool) -> ClientError:
-        """Ask another server first from now on, if that may help; return the error to raise.
+        """Convert a server's error to a `ClientError`, and move on to the next server if useful.
 
-        What another server may do better is lasting only once all of them are among the `refusing`.
+        An error that another server might not give is marked `is_lasting` only once every server
+        has given a lasting error. `refusing` collects the indexes of these servers.
         """
         if is_lasting := error.is_lasting or error.status in _OF_THE_LOGIN:
             refusing.add(index)

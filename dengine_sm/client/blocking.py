@@ -37,7 +37,7 @@ LockT = TypeVar("LockT", bound=Lock, covariant=True)
 
 
 class _Blocking(Generic[T_co]):
-    """Runs the methods of an object in an event loop."""
+    """The base of the blocking wrappers, which run an async object's methods in a loop thread."""
 
     def __init__(self, inner: T_co, loop: LoopThread) -> None:
         self._inner = inner
@@ -55,7 +55,8 @@ class _Blocking(Generic[T_co]):
             while found := self._loop.run(turn()):
                 yield found[0]
         except GeneratorExit:
-            # Without waiting: the garbage collector may do this in the loop's own thread.
+            # Do not wait for `aclose`: the garbage collector may close this generator in the loop's
+            # own thread, where waiting would deadlock.
             self._loop.forget(items.aclose())
             raise
 
@@ -63,7 +64,7 @@ class _Blocking(Generic[T_co]):
 def _blocking(
     method: Callable[Concatenate[T, P], Coroutine[Any, Any, R]],
 ) -> Callable[Concatenate[_Blocking[T], P], R]:
-    """Return a method that waits for what the async one returns."""
+    """Wrap an async method as a blocking method, which runs it in the loop thread."""
 
     @functools.wraps(method)
     def call(self: _Blocking[T], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -81,7 +82,7 @@ def _blocking(
 def _iterating(
     method: Callable[Concatenate[T, P], AsyncGenerator[R] | Changes[R]],
 ) -> Callable[Concatenate[_Blocking[T], P], Iterator[R]]:
-    """Return a method that yields what the async one yields."""
+    """Wrap a method that returns an async iterator as a method that returns a blocking iterator."""
 
     @functools.wraps(method)
     def call(self: _Blocking[T], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
@@ -122,16 +123,16 @@ class BlockingLease(_Blocking[LeaseT]):
 
     @property
     def id(self) -> int:
-        """For `Put`: the key goes with the lease."""
+        """The lease's id. A key that is put with this id is deleted when the lease ends."""
         return self._inner.id
 
     @property
     def is_held(self) -> bool:
-        """Whether it has certainly not expired; see `Lease.is_held`."""
+        """Whether the lease has certainly not expired; see `Lease.is_held`."""
         return self._inner.is_held
 
     def wait_lost(self, timeout_s: float | None = None) -> bool:
-        """Wait until it is lost, or the time is over; return whether it is lost."""
+        """Wait until the lease is lost, or the time is over; return whether it is lost."""
         with suppress(TimeoutError):
             self._loop.run(asyncio.wait_for(self._inner.wait_lost(), timeout_s))
         return not self.is_held
@@ -142,12 +143,12 @@ class BlockingLock(BlockingLease[LockT]):
 
     @property
     def key(self) -> bytes:
-        """Exists as long as the lock is held."""
+        """The holder's key, which exists as long as the lock is held."""
         return self._inner.key
 
     @property
     def token(self) -> int:
-        """Higher than that of every earlier holder."""
+        """The fencing token, which is higher than the token of every earlier holder."""
         return self._inner.token
 
     @property

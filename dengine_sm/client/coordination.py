@@ -1,7 +1,8 @@
 """Leases, locks and elections, with the keys that etcd's own clients use for them.
 
-Those who want a lock, or to lead, queue up under a prefix, each with a key that has a lease. The
-key that was created first has the lock; the others wait until the one before theirs is deleted.
+Clients that want a lock, or want to lead, queue up under a prefix, each with a key that has a
+lease. The key that was created first has the lock. Every other client waits until the key before
+its own is deleted.
 """
 
 from __future__ import annotations
@@ -21,29 +22,32 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Compare, KeyValue
 
 _PAUSE_S = 0.1
-"""Between attempts to renew a lease."""
+"""The pause after a failed attempt to renew a lease, and before each check of a lock's key."""
 _FAREWELL_S = 1.0
-"""For a server to answer when the block was cancelled, such as by a timeout, or the lease lost."""
+"""The time limit for revoking a lease after its block was cancelled or the lease was lost."""
 _CLOCKS_DIFFER_MS = 100
-"""Between the nodes of a cluster: by this much, a lease may end early."""
+"""The assumed difference between the nodes' clocks. A lease may end this much too early."""
 
 
 class Lease:
     """Keys that are put with `lease=lease.id` are deleted when the `async with` block ends.
 
-    Also when the process dies or is paused: then after the time to live. Tasks that share one take
-    turns.
+    If the process dies or is paused, the keys are deleted after the time to live. Tasks that share
+    one `Lease` take turns.
     """
 
     id: int
-    """For `Put`, in the block."""
+    """The lease's id, to pass to `Put` inside the block."""
 
     def __init__(self, servers: Servers, ttl: int) -> None:
         self._servers = servers
         self._ttl_s = ttl
         self._clock = SystemClock()
         self._ends_ms = 0
-        """When it ends unless it is renewed; the server's time begins later."""
+        """The time at which the client considers the lease ended, unless it is renewed.
+
+        The server's deadline is later, because it counts from the arrival of the request.
+        """
         self._in_use = asyncio.Lock()
 
     async def __aenter__(self) -> Self:
@@ -58,7 +62,7 @@ class Lease:
         return self
 
     async def _wait_for_others(self) -> None:
-        """Wait for tasks that share this object."""
+        """Wait until no other task is inside this object's `async with` block."""
         await self._in_use.acquire()
 
     async def __aexit__(
@@ -69,7 +73,7 @@ class Lease:
         self._renewing.cancel()
         self._ends_ms = 0
         try:
-            with suppress(ClientError):  # it ends by itself
+            with suppress(ClientError):  # if this fails, the lease expires by itself
                 await call_lease(
                     self._servers, "LeaseRevoke", writes=False, timeout_s=timeout_s, ID=self.id
                 )
@@ -78,11 +82,11 @@ class Lease:
 
     @property
     def is_held(self) -> bool:
-        """Whether it has certainly not expired; news that it was revoked arrives later."""
+        """Whether the lease has certainly not expired; a revocation is noticed with a delay."""
         return self._left_s() > 0
 
     async def wait_lost(self) -> None:
-        """Return when it is not held any more.
+        """Return when the lease is not held any more.
 
         The client counts the TTL from before it sent its last renewal, so it considers the lease
         lost before the server does. The server rejects a put with an expired lease.
@@ -97,11 +101,11 @@ class Lease:
         is_new = method == "LeaseGrant"
         answer = await call_lease(self._servers, method, writes=is_new, ID=self.id, **options)
         self._ttl_s = answer.TTL or self._ttl_s
-        # `TTL` is 0 if the server does not know it any more.
+        # `TTL` is 0 if the server does not know the lease any more.
         self._ends_ms = began_ms + answer.TTL * 1000 - _CLOCKS_DIFFER_MS
 
     async def _renew(self) -> None:
-        """Renew it until it has ended, or may have."""
+        """Keep renewing the lease, until it has expired or may have expired."""
         pause_s = self._ttl_s / 3
         while self.is_held:
             await asyncio.sleep(min(pause_s, self._left_s()))
@@ -123,9 +127,9 @@ class Lock(Lease):
     """
 
     key: bytes
-    """Exists as long as the lock is held."""
+    """The holder's key, which exists as long as the lock is held."""
     token: int
-    """Higher than that of every earlier holder."""
+    """The fencing token, which is higher than the token of every earlier holder."""
 
     def __init__(
         self,
@@ -171,7 +175,7 @@ class Lock(Lease):
 
     @asynccontextmanager
     async def _limited(self) -> AsyncIterator[None]:
-        """Give up if the lock is not free in time."""
+        """Limit a block to `wait_s`, and then raise a `ClientError` with the code `TAKEN`."""
         try:
             async with asyncio.timeout(self._wait_s):
                 yield
@@ -199,7 +203,10 @@ class Lock(Lease):
                 queue, revision = await until_answered(look)
 
     def _older(self, queue: list[Any]) -> bytes | None:
-        """Return the key before ours."""
+        """Return the key before ours in the lock's queue, or None if ours is the first.
+
+        Raise if our key is gone, which means that its lease has ended.
+        """
         match [one.key for one in queue]:
             case [self.key]:
                 return None
@@ -218,7 +225,7 @@ class Lock(Lease):
         """Give up the lock when another client deletes its key, or revokes its lease."""
         await asyncio.wait([self._turn])
         while True:
-            await asyncio.sleep(_PAUSE_S)  # also saves short jobs the watch
+            await asyncio.sleep(_PAUSE_S)  # a briefly held lock thus never starts a watch
             with suppress(ClientError):
                 found = await _range(self._servers, key=self.key, keys_only=True)
                 if not found.kvs:
@@ -230,7 +237,10 @@ class Lock(Lease):
     async def _transact(
         self, create: int, success: list[Any], failure: Sequence[Any] = (), *, writes: bool = True
     ) -> Any:
-        """Execute operations if our key was created at a revision, or else others."""
+        """Execute `success` if our key was created at revision `create`, and else `failure`.
+
+        A `create` of 0 means that the key does not exist.
+        """
         compare = pb.Compare(key=self.key, target="CREATE", create_revision=create)
         request = pb.TxnRequest(compare=[compare], success=success, failure=failure)
         return await self._servers.call(
@@ -283,7 +293,7 @@ class Election:
     def observe(self) -> Changes[KeyValue]:
         """Yield the leader's key, and again when there is a new leader or value.
 
-        Only the newest one, if there are several at a time.
+        Of several changes in quick succession, only the newest may be yielded.
         """
         prefix, seen = _prefix(self._name), 0
         look = partial(_queue, self._servers, prefix, 1)
@@ -329,9 +339,10 @@ def _prefix(name: str) -> bytes:
 async def _queue(
     servers: Servers, prefix: bytes, length: int, **options: Any
 ) -> tuple[list[Any], int]:
-    """Return the first keys of a queue, and the store's revision.
+    """Return the first `length` keys in a lock's queue, and the store's revision.
 
-    Other keys may have the prefix, too. Those of a queue are named after their leases.
+    Unrelated keys may have the prefix, too. A key belongs to the queue only if it is named after
+    its lease.
     """
     key, end = range_of(prefix)
     limit = length
@@ -348,7 +359,10 @@ async def _queue(
 async def _wait_changed(
     servers: Servers, key: bytes | None, prefix: bytes | None, revision: int
 ) -> None:
-    """Return when something has changed since a revision, or may have."""
+    """Wait until the key, or a key with the prefix, has changed at `revision` or later.
+
+    Return also if that revision is compacted, since a change may then have been missed.
+    """
     async with aclosing(watch(servers, key, prefix, revision, has_begun=True)) as events:
         with suppress(RevisionError):
             await anext(events)

@@ -26,8 +26,8 @@ class Changes(Generic[T]):
     """An async iterator that goes on when an `anext` was cancelled, such as by a timeout.
 
     Args:
-        follow: returns a generator, which begins where the one before was cancelled. It may
-            also yield the cancellation, and so keep its connection.
+        follow: returns a generator, which resumes where the previous generator was cancelled. A
+            generator may also yield the `CancelledError`, and so keep its connection.
     """
 
     def __init__(self, follow: Callable[[], AsyncGenerator[T | asyncio.CancelledError]]) -> None:
@@ -40,7 +40,7 @@ class Changes(Generic[T]):
     async def __anext__(self) -> T:
         try:
             item = await anext(self._items)
-        except asyncio.CancelledError:  # which ends a generator
+        except asyncio.CancelledError:  # a cancellation ends the generator, so start a new one
             self._items = self._follow()
             raise
         if isinstance(item, asyncio.CancelledError):
@@ -48,7 +48,7 @@ class Changes(Generic[T]):
         return item
 
     async def aclose(self) -> None:
-        """End it."""
+        """End the iteration, and close its stream."""
         await self._items.aclose()
 
 
@@ -66,7 +66,7 @@ def watch_query(
                 async with AsyncExitStack() as stack:
                     async for message in await _begin_query(servers, query, stack):
                         result = node_pb.CommandResult.FromString(message)
-                        if result != last:  # each stream begins with the present one
+                        if result != last:  # a new stream repeats the current result
                             last = result
                             yield decode(result)
             except ClientError as exc:
@@ -82,7 +82,10 @@ def watch_query(
 
 
 async def wait_for_other(servers: Servers, query: bytes, answer: bytes) -> None:
-    """Return when a custom machine no longer gives an answer; raise if the stream breaks."""
+    """Wait until a custom machine's answer to a query differs from `answer`.
+
+    Raise if the stream breaks.
+    """
     async with AsyncExitStack() as stack:
         async for message in await _begin_query(servers, query, stack):
             result = node_pb.CommandResult.FromString(message)
@@ -105,14 +108,19 @@ def watch(
     *,
     has_begun: bool = False,
 ) -> Changes[Event]:
-    """Yield changes; see `Client.watch`. One that `has_begun` waits for a server from the start."""
+    """Yield the changes of a key or a prefix; see `Client.watch`.
+
+    With `has_begun`, the watch waits for a server from the start, and does not fail if none
+    answers.
+    """
     start, end = (key or b"", b"") if prefix is None else range_of(prefix)
-    newest = 0  # of the store's revisions that a server has told
+    newest = 0  # the newest revision of the store that a server has reported
 
     async def follow() -> AsyncGenerator[Event | asyncio.CancelledError]:
         nonlocal revision, newest, has_begun
         if not has_begun:
-            # Of all servers: one may hang, and no change from now on is to be missed.
+            # Ask all servers at once for the current revision. One server may hang, and the changes
+            # during a wait for it would be missed.
             now = pb.RangeRequest(key=start or b"\0", keys_only=True, serializable=revision > 0)
             answer = await servers.call_fastest("/etcdserverpb.KV/Range", now, pb.RangeResponse)
             revision = revision or answer.header.revision + 1
@@ -147,7 +155,7 @@ def range_of(prefix: bytes) -> tuple[bytes, bytes]:
 
 
 def key_value(one: Any) -> KeyValue:
-    """Return etcd's message as ours."""
+    """Convert etcd's `KeyValue` message to this package's `KeyValue`."""
     return KeyValue(
         one.key, one.value, one.create_revision, one.mod_revision, one.version, one.lease
     )
@@ -195,9 +203,9 @@ def _event(event: Any) -> Event:
 
 
 def _next_revision(response: Any, revision: int) -> int:
-    """Return where to go on after a response."""
+    """Return the revision from which a watch resumes after this response."""
     if response.events:  # a response has whole revisions
         return int(response.events[-1].kv.mod_revision) + 1
-    if response.created:  # what there is since then is still to come
+    if response.created:  # the changes since `revision` are still to come
         return revision
     return max(revision, int(response.header.revision) + 1)
