@@ -57,22 +57,22 @@ from dengine_sm.users import (
 
 _ROOT, _SESSION = Right(ROOT), Right("session")
 _CHECKS, _CHECKS_OF_HOST = 512, 64
-"""Passwords that may wait to be checked, in all and from one address."""
+"""The limits on passwords that wait to be checked, in total and from one client address."""
 _OPEN_PAGES = {"/livez", "/readyz", "/health", *ETCD_CHECKS}
-"""For load balancers and supervisors, which cannot log in."""
+"""The pages that need no login, because load balancers and supervisors cannot log in."""
 _REFRESH_S = 1.0
 
 logger = logging.getLogger("dengine_sm.server")
 
 
-# What calls need
+# The rights that calls need
 
 READ_ALL = Right("read", b"", end_of_prefix(b""))
-"""A query of a custom machine can show any part of the state."""
+"""The right to read all keys. A custom machine's query needs it, as it can show any state."""
 
 
 def right_to_call(name: str) -> Right:
-    """Return what a command or query of an application needs."""
+    """Return the right that is needed to call the application's command or query `name`."""
     return Right("call", name.encode("utf-8", "surrogateescape"))
 
 
@@ -87,9 +87,9 @@ def _of_commands(request: Any) -> Iterator[Right]:
 
 
 def _of_command(data: bytes) -> Iterable[Right]:
-    """Return what a command of a key-value machine or of an application needs."""
+    """Return the rights that an encoded command of a key-value machine or an application needs."""
     try:
-        command = decode_command(_puts.upgrade(data))  # as the node will append it
+        command = decode_command(_puts.upgrade(data))  # check the form that the node will log
     except ValueError:
         return [_of_operation(data)]
     if isinstance(command, InSession):
@@ -115,7 +115,7 @@ def _of_change(command: Any) -> Iterable[Right]:
 
 
 def _of_operation(data: bytes) -> Right:
-    """Return what an encoded command or query of an application needs."""
+    """Return the right that an application's encoded command or query needs; `root` if unknown."""
     try:
         match decode_any(data):
             case [int(), str(name), list(), *_]:
@@ -135,7 +135,7 @@ def _of_call_machine(request: Any) -> Iterable[Right]:
 
 def _of_write(request: Any) -> Iterable[Right]:
     operation = request.command.WhichOneof("operation")
-    # Guesses at what to swap would tell the value.
+    # A swap also needs the right to read, because guessing the expected value would reveal it.
     kinds = ("write", "read") if operation == "compare_and_swap" else ("write",)
     return [Right(kind, getattr(request.command, operation).key) for kind in kinds if operation]
 
@@ -171,12 +171,18 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/dengine_sm.v1.NodeService/Status": no_rights,
     "/dengine_sm.v1.NodeService/Metrics": no_rights,
 }
-"""The rights that a request needs. Calls that are not listed are for the role `root`."""
+"""For each method's path, a function that returns the rights that a request needs.
+
+Methods that are not listed need the role `root`.
+"""
 _LOGIN = "/etcdserverpb.Auth/Authenticate"
 
 
 def _require(login: Login, rights: Iterable[Right]) -> set[Right]:
-    """Refuse what no role covers; return the rights for keys of leases, which take a look."""
+    """Raise PERMISSION_DENIED unless the user's roles cover the rights.
+
+    Rights that name a lease are returned unchecked: the caller has to look up the lease's keys.
+    """
     leased = set()
     for right in rights:
         if right.lease:
@@ -201,15 +207,18 @@ class Access:
         self._settings = settings
         self._node = node
         self._stored: bytes | None = None
-        """The users in force, as the node has them."""
+        """The encoded users and roles that are in force, as the node has returned them."""
         self._needs_login = False
         self._users: dict[str, Login] = {}
         self._logins: dict[str, Login] = {}
-        """By the digests of credentials that are right: all tokens, and checked passwords."""
+        """The logins by the digest of a valid credential: any token, or a verified password."""
         self._checks: dict[tuple[str, str], asyncio.Task[Login | None]] = {}
         self._one_at_a_time = asyncio.Lock()
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """By client address: each has one place in the queue, so addresses take turns."""
+        """A lock for each client address, which a password check takes before it queues.
+
+        Each address thus has one place in the queue, and the addresses take turns.
+        """
         self._use(Users())
         self.ssl_context = self._new_context() if settings.tls_cert else None
         self._seen = self._versions()
@@ -219,7 +228,7 @@ class Access:
     def needs_login(self) -> bool:
         """Use the node's present users, and tell whether clients have to log in."""
         stored = self._node.users()
-        if stored is not self._stored and stored is not None:  # None: it is stopped
+        if stored is not self._stored and stored is not None:  # None means a stopped node
             self._use(Users.from_command(stored))
             self._stored = stored
         return self._needs_login
@@ -260,20 +269,23 @@ class Access:
         return context
 
     def _load_certificate(self, context: ssl.SSLContext) -> None:
-        # Without the password, OpenSSL would ask for that of an encrypted key on the terminal.
+        # Without `password`, OpenSSL would ask on the terminal for an encrypted key's password.
         context.load_cert_chain(self._settings.tls_cert, self._settings.tls_key, password="")
 
     def _versions(self) -> list[tuple[int, int]]:
-        """Return what changes with the files."""
+        """Return the modification time and inode of the certificate and key files.
+
+        `follow_files` compares them to notice a new certificate.
+        """
         versions = []
         for name in (self._settings.tls_cert, self._settings.tls_key):
-            with contextlib.suppress(OSError):  # there are none, or one is being replaced
+            with contextlib.suppress(OSError):  # TLS is off, or the file is being replaced
                 found = os.stat(name)
                 versions.append((found.st_mtime_ns, found.st_ino))
         return versions
 
     async def follow_files(self) -> None:
-        """Use certificates soon after their files change, for ever."""
+        """Reload the certificate soon after its files change, until the task is cancelled."""
         while self.ssl_context is not None:
             await asyncio.sleep(_REFRESH_S)
             versions = self._versions()
@@ -281,9 +293,11 @@ class Access:
                 continue
             self._seen = versions
             try:
-                self._new_context()  # fails where the one in use would be left half-changed
+                # Try the files on a new context first, because a failure would leave the context in
+                # use half-changed.
+                self._new_context()
                 self._load_certificate(self.ssl_context)
-            except (ConfigError, OSError) as exc:  # the latter if a file changes right now
+            except (ConfigError, OSError) as exc:  # OSError if a file changes right now
                 logger.error("%s; what was read before stays in force", exc)
             else:
                 logger.info("the certificate is read again")
@@ -323,7 +337,10 @@ class Access:
         return login or self._logins.get(hash_token(authorization.partition(" ")[2]))
 
     def granted(self, call: Call) -> tuple[Any, ...] | None:
-        """Return what a caller may do now, to compare it; None if the login is not valid."""
+        """Return a caller's current name, roles and permissions; None for an invalid login.
+
+        A stream compares two results to notice that the caller's rights have changed.
+        """
         if not self.needs_login():
             return ()
         login = self._login_of(call)
@@ -339,7 +356,9 @@ class Access:
         if ROOT in login.user.roles:
             return None
         if path.endswith("/WatchQuery") and core_of(self._node).traits.is_versioned_by_node:
-            path = path.replace("WatchQuery", "Query")  # its bytes may look like a `Machine`'s call
+            # Check it as a custom machine's query, although its bytes may look like a `Machine`'s
+            # call.
+            path = path.replace("WatchQuery", "Query")
         leased = _require(login, _NEEDED[path](request) if path in _NEEDED else [_ROOT])
         return self._check_leased(login, leased) if leased else None
 
@@ -365,7 +384,7 @@ class Access:
         _require(login, rights)
 
     def guard(self, pages: WebHandler) -> WebHandler:
-        """Return pages that only users see, whatever their roles."""
+        """Wrap `pages` so that only logged-in users see them, whatever their roles."""
 
         async def answer(method: str, path: str, headers: Mapping[str, str], body: bytes) -> Any:
             authorization = headers.get("authorization", "")
@@ -380,7 +399,7 @@ class Access:
         return answer
 
     async def log_in(self, authorization: str) -> Login:
-        """Return the user with a token or password that is not known yet."""
+        """Check an `authorization` header that is not cached yet, and return the user's login."""
         with contextlib.suppress(DEngineError):
             await self._node.wait_ready()  # another node may just have added the user
         self.needs_login()
@@ -390,7 +409,7 @@ class Access:
             login = await self._check_password(credentials)
             self.needs_login()
             if login is not None and self._users.get(login.user.name) != login:
-                login = None  # changed meanwhile
+                login = None  # the user was changed during the password check
             if login is not None:
                 self._logins[digest(authorization)] = login
         if login is None:
@@ -398,9 +417,10 @@ class Access:
         return login
 
     async def _check_password(self, credentials: str) -> Login | None:
-        """Return the user whose name and password these are.
+        """Return the login for a base64-encoded name and password, or None if they are wrong.
 
-        One is checked at a time, and the queue is bounded, so that guesses leave the node its time.
+        One password is checked at a time, and the queue is bounded, so that guessing cannot use up
+        the node's CPU.
         """
         host = client_host.get()
         key = host, credentials
@@ -429,7 +449,7 @@ class Access:
 
 
 def refuse_foreign(pages: WebHandler, listen: str, advertise: str) -> WebHandler:
-    """Return pages that sites in a browser cannot use, though the browser can reach them.
+    """Wrap `pages` so that a foreign web site cannot use them through a user's browser.
 
     A site can give its own name the address 127.0.0.1 (DNS rebinding). So a server that only this
     machine reaches must be called by an address, `localhost`, or the name that it advertises.
@@ -465,13 +485,16 @@ def _is_address(host: str) -> bool:
 
 
 def _note_host(call: Call) -> None:
-    """Let `log_in` know who calls; for JSON over HTTP it does already."""
+    """Set `client_host` to a gRPC caller's address, by which `log_in` limits password checks.
+
+    For a plain HTTP request, the transport has set it already.
+    """
     if call.peer:
         client_host.set(call.peer[0])
 
 
 def _authorization(call: Call) -> str | None:
-    # etcd's clients send what logging in has returned as `token`.
+    # etcd's clients send the token from `Authenticate` in the header `token`.
     return call.headers.get("authorization") or call.headers.get("token")
 
 

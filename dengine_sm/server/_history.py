@@ -25,7 +25,7 @@ from dengine_sm.rpc import RpcError, Status
 
 
 async def purge(node: Node) -> node_pb.PurgeResponse:
-    """Answer the call `Purge`: erase the node's history, and report what else it has found."""
+    """Answer the call `Purge`: erase the history, and name the files that no purge deletes."""
     try:
         index = await erasing.purge(node)
     except ConfigError as exc:

@@ -43,7 +43,7 @@ class HttpError(Exception):
 
 @attrs.frozen
 class PageRequest:
-    """A request for `/machine/KIND/NAME`, whose user has the right to it."""
+    """An HTTP request for `/machine/KIND/NAME` that has passed the check of its user's rights."""
 
     method: str
     kind: str
@@ -56,7 +56,7 @@ class PageRequest:
 
 @attrs.frozen
 class Limits:
-    """The quota of the state, and the longest answer."""
+    """Enforces the state's quota and the size limit of answers for HTTP requests."""
 
     _space: Space
     _max_answer_bytes: int
@@ -91,18 +91,19 @@ def require_method(method: str, *allowed: str) -> None:
 
 def require_type(headers: Mapping[str, str], expected: str) -> None:
     """Refuse a request with another content type."""
-    # A form cannot send our types, and a script of another site would have to ask first.
+    # This also stops cross-site requests: an HTML form cannot send our content types, and a script
+    # of another site would need a CORS preflight.
     if headers.get("content-type", "").partition(";")[0].strip().lower() != expected:
         raise HttpError(415, "UnsupportedMediaType", f"expected Content-Type: {expected}")
 
 
 def brief_text(error: QueryError) -> str:
-    """Return the message of a machine's error, which may quote any query, as limited UTF-8."""
+    """Return a query error's message, shortened and valid as UTF-8, since it may quote a query."""
     return str(error)[:4000].encode(errors="backslashreplace").decode()
 
 
 def http_error(error: Exception) -> HttpError:
-    """Return an exception as a status and a body."""
+    """Convert an exception to the `HttpError` whose status and body the client gets."""
     match error:
         case HttpError():
             return error

@@ -21,7 +21,11 @@ if TYPE_CHECKING:
 
 
 class ServerPart(Protocol):
-    """What `machine.__service__()` returns. It has no state, so it outlasts a rebuild."""
+    """The server's calls, pages and metrics that only a `Machine` has.
+
+    `machine.__service__()` returns this object. It has no state, so it stays valid when the node
+    rebuilds its machine.
+    """
 
     async def run_query(self, node: Node, query: bytes) -> ApplyResult:
         """Run an encoded query; return what it returned or raised, encoded as for a command."""
@@ -29,21 +33,21 @@ class ServerPart(Protocol):
     async def call_machine(
         self, node: Node, request: node_pb.CallMachineRequest, space: Space
     ) -> node_pb.CallMachineResponse:
-        """Answer `CallMachine`; `space` has the quota."""
+        """Answer the call `CallMachine`: run a command or query. `space` enforces the quota."""
 
     async def watch_query(self, node: Node, query: bytes, call: Any) -> None:
-        """Answer `WatchQuery`, whose request was read from `call`."""
+        """Send a query's result on the stream `call`, and again whenever the result changes."""
 
     async def list_jobs(
         self, node: Node, request: node_pb.ListJobsRequest
     ) -> node_pb.ListJobsResponse:
-        """Answer `ListJobs`."""
+        """Answer the call `ListJobs` with a page of tasks or timers."""
 
     async def change_jobs(self, node: Node, request: node_pb.ChangeJobsRequest) -> None:
-        """Do what `ChangeJobs` asks for."""
+        """Retry or cancel the tasks or timers that the request names."""
 
     def count_queries(self, node: Node, request: node_pb.ReportQueriesRequest) -> None:
-        """Do what `ReportQueries` asks for."""
+        """Add the queries that another process reports to the node's metrics."""
 
     async def answer_page(self, node: Node, request: PageRequest, limits: Limits) -> Answer:
         """Answer an HTTP request under `/machine/`, or raise what `http_error` translates."""
@@ -56,18 +60,19 @@ class ServerPart(Protocol):
 
 
 def part_of(node: Node) -> ServerPart | None:
-    """Return the part of a node's machine; None for another kind, and before the start."""
+    """Return the `ServerPart` of a node's `Machine`; None for other kinds or before the start."""
     return _part_in(machine_of(node))
 
 
 def required_part(node: Node) -> ServerPart:
-    """Return the part for a route that only a running `Machine` has.
+    """Return the node's `ServerPart`, for a route that only a running `Machine` has.
 
-    The class is asked, because any state machine with `SupportsOperations` may run one.
+    It comes from the `Machine` class and not from the node's state machine, because any state
+    machine with `SupportsOperations` may run a `Machine`.
 
     Raises:
         NotRunningError: the node does not run.
-        UnsupportedError: it runs another kind of machine.
+        UnsupportedError: the node runs another kind of machine.
     """
     if (part := _part_in(node.machine_class)) is None:
         raise UnsupportedError(f"{core_of(node).source.name!r} is no Machine")

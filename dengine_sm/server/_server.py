@@ -47,11 +47,18 @@ _OWN_SERVICES = (
 _SERVICES = (*_OWN_SERVICES, *ETCD_SERVICES)
 _OWN_PATHS = tuple(f"/{one.full_name}/" for one in _OWN_SERVICES)
 _CUT_OFF = "this node is cut off from the log"
-"""`Client` compares it. It has no cause, because the caller may not be authenticated yet."""
+"""The status message of a node without its log. `Client` recognises this exact text.
+
+It names no cause, because the caller may not be authenticated yet.
+"""
 _NEED_LEADER = {"Watch", "WatchMembership", "WatchQuery", "GetClusterMetadata", "DiscoverLeader"}
-"""Of our own services: a node that is cut off refuses them, so that clients go to another one."""
+"""The methods of `_OWN_SERVICES` that a cut-off node refuses, so that clients go elsewhere."""
 _OF_APPLICATIONS = ("/CallMachine", "/WatchQuery", "/ListJobs", "/ChangeJobs", "/ReportQueries")
-"""On another machine these answer NOT_FOUND; UNIMPLEMENTED would say that the route is gone."""
+"""The methods that need a `Machine`.
+
+With another kind of machine they answer NOT_FOUND, since UNIMPLEMENTED would say that the server
+lacks the method.
+"""
 
 logger = logging.getLogger("dengine_sm.server")
 
@@ -121,7 +128,7 @@ class NodeServer:
             ServerError: the address is malformed, not ours, or in use.
         """
         size = self._max_request_bytes
-        most_bytes = max(32 << 20, 4 * size)  # of one client's requests that wait for an answer
+        most_bytes = max(32 << 20, 4 * size)  # the limit of one client's unanswered requests
         health = Health(self._monitoring.is_ready, [one.full_name for one in _SERVICES])
         health_service = service("grpc.health.v1.Health")
         reflection = Reflection([*_SERVICES, health_service])
@@ -175,7 +182,7 @@ class NodeServer:
             await self._server.wait_for_room()
 
     def _handlers(self) -> tuple[dict[str, rpc.Handler], dict[str, rpc.StreamHandler]]:
-        """Return what answers each call: those with one message each way, and the others."""
+        """Return the handlers of the unary calls and of the streaming calls, each by path."""
         unary: dict[str, rpc.Handler] = {}
         streaming: dict[str, rpc.StreamHandler] = {}
         for one in _SERVICES:
@@ -190,14 +197,18 @@ class NodeServer:
         return unary, streaming
 
     def _count(self, method: Any) -> Counts:
-        """Begin to count the calls of a method."""
+        """Return the counters of a method's calls, and register them for the metrics."""
         kinds = ("unary", "server_stream", "client_stream", "bidi_stream")
         kind = kinds[2 * method.client_streaming + method.server_streaming]
         names = kind, method.containing_service.full_name, method.name
         return self._traffic.calls.setdefault(names, Counts())
 
     def _handler(self, path: str, method: Any, run: Callable[[Any], Any]) -> rpc.Handler:
-        """Wrap a call: from bytes to bytes, checked, counted, and with errors as statuses."""
+        """Wrap the function `run` of a unary method as an `rpc.Handler`.
+
+        The handler decodes the request, checks the caller's rights, counts the call, encodes the
+        response, and converts an error to a gRPC status.
+        """
         parse = GetMessageClass(method.input_type).FromString
         check, traffic, counted = self._access.check, self._traffic, self._count(method)
         node, needs_leader = self._node, _needs_leader(method)
@@ -225,7 +236,8 @@ class NodeServer:
             try:
                 if type(response := make(done)) is bytes:
                     return finish(response)
-                return wait(response, lambda: None)  # only locks and elections check again
+                # Only locks and elections check the rights again, and they return no `Later`.
+                return wait(response, lambda: None)
             except asyncio.CancelledError:
                 counted.handled["CANCELLED"] += 1
                 raise
@@ -248,7 +260,8 @@ class NodeServer:
             except Exception as exc:
                 raise refuse(exc) from exc
             finally:
-                # The call has the task, whose context would keep call and request in a cycle.
+                # The call refers to the task, whose context would refer back to the call. This
+                # cycle would keep the call and its request in memory.
                 check_again.set(lambda: None)
 
         def finish(response: bytes) -> bytes:
@@ -265,7 +278,11 @@ class NodeServer:
         return answer
 
     def _stream_handler(self, path: str, method: Any, run: Callable[[Any], Any]) -> Any:
-        """Wrap a call with streams, in the same way."""
+        """Wrap the function `run` of a streaming method as an `rpc.StreamHandler`.
+
+        The handler gives `run` a `_Conversation`, counts the call, and converts an error to a gRPC
+        status.
+        """
         parse = GetMessageClass(method.input_type).FromString
         traffic, counted = self._traffic, self._count(method)
 
@@ -302,7 +319,10 @@ def configured_server(node: Node) -> NodeServer:
 
 
 async def check_server(node: Node) -> None:
-    """Raise what the start of `configured_server` would, if it is enabled; this answers no call."""
+    """Check that the configured server, if it is enabled, can load its certificates and listen.
+
+    This raises what starting `configured_server(node)` would raise, but it answers no call.
+    """
     if (section := node.config.server).enabled:
         Access(section, node)  # this loads the certificates
         await _listen(probe := rpc.Server({}, {}, address=section.listen))
@@ -330,10 +350,10 @@ def _asks_for_leader(call: Call) -> bool:
 
 
 class _Conversation:
-    """A call with messages in place of bytes, checked and counted.
+    """A streaming call that decodes and encodes messages, checks rights and counts the bytes.
 
-    It ends before the next answer when the rights of the user have changed. Clients call again
-    then, which has their requests checked anew.
+    If the user's rights have changed, the call ends before its next answer. The client then calls
+    again, and its requests are checked against the new rights.
     """
 
     def __init__(self, call: Call, parse: Any, access: Access, traffic: Traffic) -> None:
@@ -374,17 +394,17 @@ class _Conversation:
 
     @property
     def has_room(self) -> bool:
-        """Whether the client has room for a message, and may have it."""
+        """Whether the client has room for a message, and the user's rights are unchanged."""
         return self._call.has_room and self._is_allowed()
 
     def send_soon(self, response: bytes) -> None:
-        """Send an encoded message without waiting; for when `has_room`."""
+        """Send an encoded message without waiting. The caller should check `has_room` first."""
         self._traffic.sent_bytes += len(response)
         self._call.send_soon(response)
 
 
 def refusal_for(path: str, error: Exception) -> RpcError:
-    """Return an error as a status.
+    """Convert an exception of the method `path` to the `RpcError` that the client gets.
 
     INVALID_ARGUMENT and FAILED_PRECONDITION say that nothing was committed. These and UNAVAILABLE
     are the statuses whose text d-engine's client shows.
@@ -415,13 +435,13 @@ def refusal_for(path: str, error: Exception) -> RpcError:
 
 
 def _reachable(address: str) -> str:
-    """Return an address that other machines can use, also for a server that listens on all."""
+    """Return an address that other hosts can use, even if `address` stands for all interfaces."""
     host, _, port = address.rpartition(":")
     if host not in ("", "0.0.0.0", "[::]", "::"):  # noqa: S104  # compared, not listened on
         return address
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect(("192.0.2.1", 9))  # sends nothing, but chooses the way out
+            probe.connect(("192.0.2.1", 9))  # sends nothing, but selects the outgoing interface
             return f"{probe.getsockname()[0]}:{port}"
         except OSError:
             return f"127.0.0.1:{port}"

@@ -34,8 +34,8 @@ class Health:
     """Tells probes whether requests should be sent here.
 
     Args:
-        is_ready: asked for each answer.
-        services: full names of what is served.
+        is_ready: tells whether the node can commit. It is called for each answer.
+        services: the full names of the services that the server offers.
     """
 
     def __init__(self, is_ready: Callable[[], Awaitable[bool]], services: Sequence[str]) -> None:
@@ -46,14 +46,14 @@ class Health:
         self._response: Any = GetMessageClass(method.output_type)
 
     async def check(self, data: bytes, _: Call) -> bytes:
-        """Answer once."""
+        """Answer the call `Check` with the current health status."""
         status = await self._status(data)
         if status == "SERVICE_UNKNOWN":
             raise RpcError(Status.NOT_FOUND, "no such service")
         return self._encode(status)
 
     async def watch(self, call: Call) -> None:
-        """Answer at once, and whenever the status changes."""
+        """Send the health status at once, and again whenever it changes."""
         async for data in call:
             last = ""
             while True:
@@ -74,10 +74,10 @@ class Health:
 
 
 class Reflection:
-    """Describes services to tools.
+    """gRPC's reflection service, which describes the server's services to tools such as grpcurl.
 
     Args:
-        services: their descriptors.
+        services: the protobuf descriptors of the services.
     """
 
     def __init__(self, services: Sequence[Any]) -> None:
@@ -89,7 +89,7 @@ class Reflection:
         self._response: Any = GetMessageClass(method.output_type)
 
     async def info(self, call: Call) -> None:
-        """Answer questions until the client has no more."""
+        """Answer each reflection request on the stream, until the client ends the stream."""
         async for data in call:
             request = _parse(self._request, data)
             response = self._response(valid_host=request.host, original_request=request)
@@ -106,7 +106,7 @@ class Reflection:
 
 
 def _with_imports(found: list[Any]) -> list[Any]:
-    for file in found:  # which grows meanwhile
+    for file in found:  # the loop appends to `found`, and so reaches indirect imports
         found += [one for one in file.dependencies if one not in found]
     return found
 
