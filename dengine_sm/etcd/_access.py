@@ -1,4 +1,4 @@
-"""What etcd's calls need."""
+"""The rights that a user needs for each of etcd's calls."""
 
 from __future__ import annotations
 
@@ -16,22 +16,25 @@ from dengine_sm.users import ROOT, Right, rights_for
 check_again: ContextVar[Callable[[], Awaitable[None] | None]] = ContextVar(
     "check_again", default=lambda: None
 )
-"""Checks the rights of the present call once more, for a call that has waited for long."""
+"""A function that checks the current call's rights again. Lock and Campaign use it.
+
+They may wait so long for their turn that the user's rights have changed meanwhile.
+"""
 
 
 def no_rights(_: Any) -> Iterable[Right]:
-    """Return what a call needs that is open to every user."""
+    """Return no rights, for a call that every logged-in user may make."""
     return []
 
 
 def _range(request: Any) -> Iterable[Right]:
-    # Without a key, the call says what is wrong.
+    # A request without a key needs no right, so that the handler reports the missing key.
     return [Right("read", request.key, request.range_end)] if request.key else []
 
 
 def _transaction(request: Any) -> Iterable[Right]:
     transaction = transaction_of(request)
-    if changes_a_key_twice(transaction):  # etcd tells that first
+    if changes_a_key_twice(transaction):  # etcd reports this before a missing right
         raise rejection(DUPLICATE_KEY)
     return rights_for(transaction)
 
@@ -87,4 +90,7 @@ NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/etcdserverpb.Auth/UserGet": lambda request: [Right("user", request.name.encode())],
     "/etcdserverpb.Auth/RoleGet": lambda request: [Right("role", request.role.encode())],
 }
-"""By path; calls that are not listed are for the role `root`."""
+"""For each method's path, a function that returns the rights that a request needs.
+
+Methods that are not listed need the role `root`.
+"""

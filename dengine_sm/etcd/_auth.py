@@ -28,19 +28,19 @@ from dengine_sm.users import (
 
 
 class Logins(Protocol):
-    """Knows who may log in."""
+    """The checks of logins that the service Auth needs from the server's `Access`."""
 
     def needs_login(self) -> bool:
         """Tell whether clients have to log in."""
         ...
 
     def log_in(self, authorization: str) -> Awaitable[Any]:
-        """Check the value of a header `authorization`."""
+        """Check the value of an `authorization` header, and return the user's login."""
         ...
 
 
 class Auth:
-    """Answers the calls of Auth."""
+    """Answers the calls of etcd's service Auth, which manage users and roles."""
 
     _store: Store
     _logins: Logins
@@ -58,7 +58,7 @@ class Auth:
     # Logging in
 
     async def AuthEnable(self, _: Any) -> Any:
-        """Have clients log in from now on."""
+        """Require clients to log in from now on."""
 
         def change(users: Users) -> Users:
             root = users.users.get("root")
@@ -82,7 +82,7 @@ class Auth:
         return await self._answer(pb.AuthStatusResponse, enabled=enabled, authRevision=revision)
 
     async def Authenticate(self, request: Any) -> Any:
-        """Check a password, and return a token that is valid until it changes, on all nodes."""
+        """Check a password, and return a token that all nodes accept until the password changes."""
         if not self._logins.needs_login():
             raise error(Status.FAILED_PRECONDITION, "authentication is not enabled")
         credentials = f"{request.name}:{request.password}".encode()
@@ -132,7 +132,7 @@ class Auth:
         return await self._change(pb.AuthUserDeleteResponse, change)
 
     async def UserChangePassword(self, request: Any) -> Any:
-        """Change a password; a user without one does not get one."""
+        """Change a user's password. A user who has no password stays without a password."""
         password = await asyncio.to_thread(hash_password, request.password)
 
         def change(users: Users) -> Users:
@@ -207,7 +207,7 @@ class Auth:
         return await self._change(pb.AuthRoleDeleteResponse, change)
 
     async def RoleGrantPermission(self, request: Any) -> Any:
-        """Let a role do something for a range."""
+        """Give a role a permission for a range of keys."""
         one = request.perm
         if not request.HasField("perm"):
             raise error(Status.INVALID_ARGUMENT, "permission not given")
@@ -246,7 +246,7 @@ def _permissions(users: Users, role: str) -> tuple[Permission, ...]:
 
 
 def _others(users: Users, role: str, key: bytes, end: bytes) -> list[Permission]:
-    """Return the permissions of a role for other ranges."""
+    """Return a role's permissions, except those for exactly the range from `key` to `end`."""
     return [one for one in _permissions(users, role) if one[1:] != (key, end)]
 
 

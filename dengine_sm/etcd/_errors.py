@@ -39,7 +39,7 @@ def rejection(reason: bytes | None) -> RpcError:
 
 
 def refusal(problem: Exception) -> RpcError | None:
-    """Return the error for a problem of the node; None for a bug."""
+    """Convert an exception to the error that etcd would give; None if the exception is a bug."""
     match problem:
         case RpcError(message=message) if message == NOT_LOGGED_IN:
             return error(Status.INVALID_ARGUMENT, "user name is empty")

@@ -19,22 +19,25 @@ from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 
 _UNREAD_BYTES = 4 << 20
-"""What is kept for a watcher; the rest it reads from the history when it is ready."""
+"""The size limit of the unread changes that are kept for one watcher.
+
+A watcher that has more falls behind, and later reads the rest from the history.
+"""
 _MANY_EVENTS = 5000
-"""More are matched and encoded in a thread."""
+"""The number of events above which they are sorted or encoded in a thread."""
 
 
 class Watcher:
     """Receives the changes of a range from a revision on.
 
     Args:
-        key: begins the range.
-        end: as in `dengine_sm.kv.Range`.
-        revision: of the first changes.
+        key: the first key of the range.
+        end: the end of the range, as in `dengine_sm.kv.Range`.
+        revision: the revision of the first changes to receive.
         wake: called when the feed has handed out changes.
-        with_previous: whether changes have what the key was before.
-        puts: whether to receive them.
-        deletes: whether to receive them.
+        with_previous: whether each change includes the key's previous value.
+        puts: whether to receive puts.
+        deletes: whether to receive deletes.
     """
 
     def __init__(
@@ -51,18 +54,18 @@ class Watcher:
         self.key = key
         self.end = end
         self.revision = revision
-        """Of the next changes to receive."""
+        """The revision from which the watcher still has to receive changes."""
         self.is_behind = True
-        """It has to read the history before the feed hands it changes."""
+        """Whether the watcher has to catch up from the history before the feed hands it changes."""
         self.was_skipped = False
-        """It was up to date when the feed was not."""
+        """Whether the watcher fell behind because the feed skipped revisions, not by being slow."""
         self.unread: deque[tuple[int, bytes]] = deque()
-        """Revisions and changes, as `encode` returns them."""
+        """The changes that wait to be sent, each as its revision and the bytes from `encode`."""
         self._unread_bytes = 0
         self.wake = wake
         self.with_previous = with_previous
         self._format: object = type(self), with_previous
-        """Watchers of one format share encoded changes."""
+        """Identifies this watcher's encoding. Watchers with equal values share encoded changes."""
         self._puts = puts
         self._deletes = deletes
 
@@ -78,12 +81,16 @@ class Watcher:
         return encoded
 
     def wants(self, event: Event) -> bool:
-        """Tell whether a change of the range passes the filters, and is not too old."""
+        """Tell whether a change passes this watcher's filters, and is not before its revision."""
         is_wanted = self._deletes if event.entry is None else self._puts
         return is_wanted and event.revision >= self.revision
 
     def receive(self, event: Event, encoded: dict[object, bytes]) -> bool:
-        """Keep a change, or fall behind if there is too much already; return whether it is kept."""
+        """Queue a change for this watcher, and return whether it was queued.
+
+        If too much is unread already, the watcher falls behind instead. `encoded` caches the
+        change's encodings for all watchers.
+        """
         if self.is_behind or not self.wants(event):
             return False
         if self._unread_bytes > _UNREAD_BYTES and event.revision > self.unread[-1][0]:
@@ -98,14 +105,14 @@ class Watcher:
         return True
 
     def keep(self, changes: list[tuple[int, bytes]]) -> None:
-        """Keep revisions and encoded changes, however many."""
+        """Queue pairs of a revision and an encoded change, regardless of `_UNREAD_BYTES`."""
         self.unread += changes
         self._unread_bytes += sum(map(len, map(itemgetter(1), changes)))
 
     def read(self, most_bytes: int) -> tuple[int, list[bytes]]:
-        """Return changes of whole revisions, and the last of these.
+        """Take about `most_bytes` of unread changes; return their last revision, and the changes.
 
-        There are more than `most_bytes` if one revision has them.
+        The changes of one revision are never split, so they may exceed `most_bytes`.
         """
         changes: list[bytes] = []
         size = revision = 0
@@ -118,7 +125,7 @@ class Watcher:
 
 
 class Feed:
-    """Reads the history once for all watchers.
+    """Reads each new change of the store once, and hands it to all watchers of its key.
 
     Args:
         node: runs a key-value machine; may stop and start meanwhile.
@@ -126,7 +133,7 @@ class Feed:
 
     def __init__(self, node: Node) -> None:
         self.revision = 0
-        """All changes up to this one were handed out."""
+        """The revision up to which all changes have been handed to the watchers."""
         self._node = node
         self._starting = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
@@ -137,7 +144,7 @@ class Feed:
 
     @asynccontextmanager
     async def use(self, wake: Callable[[], None]) -> AsyncIterator[None]:
-        """Run the feed; `wake` is called when it has failed."""
+        """Keep the feed running during a block; `wake` is called if the feed fails or closes."""
         self._users.append(wake)
         try:
             async with self._starting:
@@ -151,7 +158,7 @@ class Feed:
                 self._stop(None)
 
     async def _skip(self) -> None:
-        """Go on from the newest revision; watchers read what is before it from the history."""
+        """Move the feed to the newest revision; watchers read the skipped ones from the history."""
         revision, _ = await core_of(self._node).known_revisions()
         for watcher in [*self._of_ranges, *chain(*self._of_keys.values())]:
             if not watcher.is_behind:
@@ -169,18 +176,18 @@ class Feed:
             wake()
 
     def check(self) -> None:
-        """Raise what the feed has failed with."""
+        """Raise the exception with which the feed has failed, if there is one."""
         if self._failure is not None:
             raise self._failure
 
     def close(self) -> None:
-        """End the feed, and with it what uses it."""
+        """Stop the feed, which ends the calls that use it with a `NotRunningError`."""
         self._stop(NotRunningError("the server stops"))
 
     async def _run(self) -> None:
         try:
             while True:
-                with suppress(RevisionError):  # writes were faster
+                with suppress(RevisionError):  # the history was compacted before the feed read it
                     async with aclosing(self._node.events(self.revision + 1)) as changes:
                         async for revision, events in changes:
                             if len(events) > _MANY_EVENTS:
@@ -193,7 +200,11 @@ class Feed:
             self._stop(exc)
 
     async def _hand_out_many(self, revision: int, events: Sequence[Event]) -> None:
-        """Look up each watcher's changes; one that has many reads them from the history."""
+        """Hand a large batch of events to the watchers, by a binary search for each one's range.
+
+        A watcher with more than `_MANY_EVENTS` changes falls behind, and reads them from the
+        history.
+        """
         keys, order = await asyncio.to_thread(_sorted_by_key, events)
         watchers = [*self._of_ranges, *chain(*self._of_keys.values())]
         encoded: defaultdict[int, dict[object, bytes]] = defaultdict(dict)
@@ -245,7 +256,9 @@ class Feed:
             del self._of_keys[watcher.key]
 
     async def catch_up(self, watcher: Watcher) -> None:
-        """Let a watcher that is behind, and has read everything, read from the history.
+        """Queue the next changes from the history for a watcher that is behind.
+
+        The watcher must have no unread changes.
 
         Raises:
             RevisionError: the history does not reach back so far.
@@ -281,7 +294,7 @@ class Feed:
 
 
 def _sorted_by_key(events: Sequence[Event]) -> tuple[list[bytes], list[int]]:
-    """Return the keys in order, and the position of each among the events."""
+    """Return the events' keys in sorted order, and for each key the index of its event."""
     keys = [event.key for event in events]
     order = sorted(range(len(keys)), key=keys.__getitem__)
     return [keys[at] for at in order], order

@@ -45,7 +45,7 @@ _PATHS = {
         "election/campaign election/proclaim election/leader election/observe election/resign"
     ),
 }
-"""By service, in the order of its calls in the .proto file."""
+"""The gateway's paths for each service, in the order of the service's calls in the .proto file."""
 _ALARMS = {1: "NOSPACE", 2: "CORRUPT"}
 _PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
 _HTTP_STATUSES = {
@@ -64,9 +64,12 @@ _HTTP_STATUSES = {
     Status.UNAUTHENTICATED: 401,
 }
 _MOST_COMMAS = 10_000
-"""In a body, which bounds its values: converting them keeps the event loop busy."""
+"""The maximum number of commas in a request's body, as a cheap limit on its JSON values.
+
+Converting many values would keep the event loop busy.
+"""
 _LONG_BYTES = 256 << 10
-"""Longer responses are converted in a thread, and in parts."""
+"""The size above which a response is converted to JSON in a thread, and in parts."""
 _SPACE = re.compile(r"\s*")
 _LINE_BREAK = re.compile(r"[\r\n]")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
@@ -75,7 +78,8 @@ _JSON = {"content-type": "application/json", "cache-control": "no-store"}
 
 def _methods() -> Iterator[tuple[str, Any]]:
     for service in SERVICES:
-        methods = [one for one in service.methods if one.name != "RangeStream"]  # only gRPC
+        # RangeStream has no path in the gateway
+        methods = [one for one in service.methods if one.name != "RangeStream"]
         for path, method in zip(_PATHS[service.name].split(), methods, strict=True):
             yield path, method
             if path in ("lease/revoke", "lease/timetolive", "lease/leases"):
@@ -84,7 +88,7 @@ def _methods() -> Iterator[tuple[str, Any]]:
 
 @attrs.define(eq=False)
 class _JsonCall:
-    """A request as the handler of a gRPC call sees it."""
+    """Makes an HTTP request with JSON look like an `rpc.Call`, for the handler of a gRPC call."""
 
     path: str
     headers: Mapping[str, str]
@@ -100,7 +104,7 @@ class _JsonCall:
         return self
 
     async def __anext__(self) -> bytes:
-        await asyncio.sleep(0)  # a body can have very many
+        await asyncio.sleep(0)  # a body can have many messages, so let other tasks run
         for request in self.requests:
             return request
         raise StopAsyncIteration
@@ -111,14 +115,14 @@ class _JsonCall:
 
 
 class Gateway:
-    """Answers HTTP requests.
+    """Answers the HTTP requests of etcd's JSON gateway, by calling the gRPC handlers.
 
     Args:
         unary: handlers of gRPC calls by path, as `dengine_sm.rpc.Server` takes them.
-        streaming: the same for the other calls.
-        is_ready: tells whether commands are committed now.
+        streaming: handlers of streaming gRPC calls by path.
+        is_ready: tells whether the node can commit commands now.
         space: has the alarms.
-        pages: answers what is not etcd's.
+        pages: answers the paths that are not etcd's.
     """
 
     def __init__(
@@ -195,7 +199,7 @@ class Gateway:
 
 
 async def _stream(handler: StreamHandler, call: Any, called: Any) -> AsyncIterator[bytes]:
-    """Yield a line for each message that a handler sends."""
+    """Run a streaming handler, and yield a line of JSON for each message that it sends."""
 
     async def run() -> None:
         try:
@@ -216,7 +220,9 @@ async def _stream(handler: StreamHandler, call: Any, called: Any) -> AsyncIterat
 
 
 def _requests(called: Any, body: bytes) -> Iterator[bytes]:
-    """Yield the messages of a body, which streams have several of; an empty one if there is none.
+    """Yield each JSON value in a request's body as an encoded protobuf message.
+
+    The body of a streaming call may have several values. An empty body gives one empty message.
 
     Raises:
         RpcError: the body is malformed, or has too many values.
@@ -236,7 +242,10 @@ def _requests(called: Any, body: bytes) -> Iterator[bytes]:
 
 
 def _check_bytes(kind: Any, value: Any) -> None:
-    """Check that bytes are base64, and join their lines: protobuf would drop any character."""
+    """Check that the `bytes` fields of a JSON request are base64, and remove their line breaks.
+
+    Protobuf's own parser would silently drop any invalid character.
+    """
     if not isinstance(value, dict):
         raise ValueError(f"expected an object for {kind.name}")
     for name, found in value.items():
@@ -261,7 +270,10 @@ def _decode(kind: Any, data: bytes) -> dict[str, Any]:
 
 
 def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
-    """Yield a message as JSON. At once, a long one would take eight times its size."""
+    """Yield an encoded protobuf message as JSON, in parts.
+
+    Converting a long message at once would take eight times its size in memory.
+    """
     if len(data) <= _LONG_BYTES:
         yield _dumps(_decode(kind, bytes(data)))
         return
@@ -290,7 +302,7 @@ def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
 
 
 def _varint(data: memoryview, at: int) -> tuple[int, int]:
-    """Return the number at a position, and the position after it."""
+    """Decode the protobuf varint at offset `at`; return its value and the offset after it."""
     number = shift = 0
     while data[at] > 0x7F:
         number |= (data[at] & 0x7F) << shift

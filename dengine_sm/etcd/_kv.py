@@ -1,4 +1,4 @@
-"""etcd's requests as commands of the key-value machine, and its answers as etcd's."""
+"""Converts etcd's requests to key-value commands, and the machine's answers to etcd's messages."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from dengine_sm.kv._results import KEY_NOT_FOUND, LEASE_NOT_FOUND, Answer
 from dengine_sm.rpc import RpcError, Status
 
 _MOST_OPERATIONS = 128
-"""In one list of a transaction."""
+"""The maximum length of a transaction's list of comparisons, and of each of its branches."""
 _ORDERS = ("none", "ascend", "descend")
 _SORT_TARGETS = ("key", "version", "create", "mod", "value")
 _RELATIONS = ("=", ">", "<", "!=")
@@ -34,7 +34,7 @@ _TARGETS = ("version", "create", "mod", "value", "lease")
 _OPERANDS = ("version", "create_revision", "mod_revision", "value", "lease")
 _PART_KEYS = 256
 _RESPONSE_FIELDS = {RangeAnswer: 1, PutAnswer: 2, DeleteAnswer: 3, TransactionAnswer: 4}
-"""Of `ResponseOp`."""
+"""The number of the field of etcd's `ResponseOp` that holds each kind of answer."""
 
 
 # Requests
@@ -47,14 +47,14 @@ def check_key(request: Any) -> None:
 
 
 def _chosen(choices: tuple[str, ...], number: int, what: str) -> Any:
-    """Return what a number of an enumeration means; clients may send any."""
+    """Return the choice that a protobuf enum's number stands for; refuse an unknown number."""
     if 0 <= number < len(choices):
         return choices[number]
     raise error(Status.INVALID_ARGUMENT, f"invalid {what}")
 
 
 def range_of(request: Any) -> Range:
-    """Return a RangeRequest as the machine's."""
+    """Convert etcd's `RangeRequest` to the key-value machine's `Range`."""
     check_key(request)
     return Range(
         request.key,
@@ -73,7 +73,7 @@ def range_of(request: Any) -> Range:
 
 
 def streamed_range_of(request: Any) -> Range:
-    """Return the request of RangeStream, which etcd serves only in key order and unfiltered."""
+    """Convert a `RangeStream` request to a `Range`; as etcd does, refuse sorting and filters."""
     wanted = range_of(request)
     if wanted.sort_order != "none" and (wanted.sort_order, wanted.sort_target) != ("ascend", "key"):
         raise RpcError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
@@ -84,7 +84,7 @@ def streamed_range_of(request: Any) -> Range:
 
 
 def put_of(request: Any) -> Put:
-    """Return a PutRequest as the machine's."""
+    """Convert etcd's `PutRequest` to the key-value machine's `Put`."""
     check_key(request)
     if request.ignore_value and request.value:
         raise error(Status.INVALID_ARGUMENT, "value is provided")
@@ -101,13 +101,13 @@ def put_of(request: Any) -> Put:
 
 
 def delete_of(request: Any) -> Delete:
-    """Return a DeleteRangeRequest as the machine's."""
+    """Convert etcd's `DeleteRangeRequest` to the key-value machine's `Delete`."""
     check_key(request)
     return Delete(request.key, request.range_end, request.prev_kv)
 
 
 def transaction_of(request: Any) -> Transaction:
-    """Return a TxnRequest as the machine's."""
+    """Convert etcd's `TxnRequest` to the key-value machine's `Transaction`."""
     if max(map(len, (request.compare, request.success, request.failure))) > _MOST_OPERATIONS:
         raise error(Status.INVALID_ARGUMENT, "too many operations in txn request")
     return Transaction(
@@ -145,7 +145,7 @@ def _operation_of(operation: Any) -> Operation:
 
 
 def key_value(one: KeyValue | None) -> Any:
-    """Return a key as etcd's message; None for None."""
+    """Convert a `KeyValue` to etcd's message of that name; return None for None."""
     return None if one is None else _fill(pb.KeyValue(), one)
 
 
@@ -155,7 +155,7 @@ def _fill(message: Any, one: KeyValue) -> Any:
     message.create_revision = one.create_revision
     message.mod_revision = one.mod_revision
     message.version = one.version
-    if one.lease > 0:  # those of keys with a time to live of their own are private
+    if one.lease > 0:  # a negative lease is internal: it holds one key's own time to live
         message.lease = one.lease
     return message
 
@@ -180,24 +180,27 @@ def range_chunk(answer: RangeAnswer, header: Any = None) -> Any:
 
 
 def range_response(answer: RangeAnswer, header: Any = None) -> Any:
-    """Return an answer as etcd's."""
+    """Convert a `RangeAnswer` to etcd's `RangeResponse`."""
     return pb.RangeResponse(
         header=header, kvs=_key_values(answer.entries), more=answer.more, count=answer.count
     )
 
 
 def encode_range(response: Any, entries: list[KeyValue]) -> bytes:
-    """Return a `RangeResponse` with more entries, encoded; the list is empty afterwards."""
+    """Encode a `RangeResponse` together with `entries`; the list is empty afterwards."""
     return encode_long(response, entries, lambda some: pb.RangeResponse(kvs=_key_values(some)))
 
 
 def encode_answer(answer: Answer, header: Any) -> bytes:
-    """Return an answer as etcd's, encoded. Inner headers have a revision at most."""
+    """Encode the key-value machine's answer as etcd's response.
+
+    The headers of responses inside a transaction have at most a revision.
+    """
     return b"".join(_parts(answer, header))
 
 
 def _parts(answer: Answer, header: Any) -> list[bytes]:
-    """Encode an answer in parts. As one message, a long one would be copied at each level."""
+    """Encode an answer in parts, since a long nested message would be copied at each level."""
     match answer:
         case RangeAnswer():
             rest = pb.RangeResponse(header=header, more=answer.more, count=answer.count)

@@ -37,19 +37,27 @@ from dengine_sm.kv._reads import operations_in
 from dengine_sm.rpc import RpcError, Status
 
 Make = Callable[[int], Awaitable[bytes | None]]
-"""Returns an encoded answer; None if its keys and values have more bytes than it is given."""
+"""A function that takes a limit in bytes, and returns an encoded answer.
+
+It returns None if the answer's keys and values exceed the limit.
+"""
 
 _EVENTUAL = ReadConsistency.EVENTUAL
 
 convert_answer: ContextVar[Callable[[bytes], bytes] | None] = ContextVar("convert", default=None)
-"""Gives a long answer the form in which it is sent, before the next one is made."""
+"""The JSON gateway's function that converts an encoded answer to JSON, or None for gRPC.
+
+`LongAnswers` calls it before it makes the next answer, so that conversions take turns too.
+"""
 
 
 class LongAnswers:
-    """Two queues, so that answers of the usual size never wait for an oversized one.
+    """Makes long answers one at a time, to bound their memory.
+
+    It has two queues, so that answers of the usual size never wait for an oversized answer.
 
     Args:
-        usual_bytes: the most that an answer in the first queue has.
+        usual_bytes: the size above which an answer is oversized.
         wait_for_room: returns when the last oversized answer is sent.
     """
 
@@ -78,7 +86,11 @@ class LongAnswers:
         return await self._finish(self._oversized, make, most_bytes)
 
     async def _finish(self, lock: asyncio.Lock, make: Make, most_bytes: int) -> bytes | None:
-        """Make an answer and release the lock. Cancelling would not stop the threads."""
+        """Make an answer, and then release `lock`, which the caller has acquired.
+
+        The work is shielded from cancellation, because its threads would go on using memory after
+        the lock was released.
+        """
 
         async def run() -> bytes | None:
             try:
@@ -96,7 +108,7 @@ class LongAnswers:
 
 
 def _reads(branch: tuple[Operation, ...]) -> Iterator[Range]:
-    """Yield the keys that operations may return."""
+    """Yield the ranges whose keys the operations of a transaction's branch may return."""
     for one in operations_in(Transaction((), branch)):
         if isinstance(one, Range) and not one.count_only:
             yield one
@@ -105,7 +117,7 @@ def _reads(branch: tuple[Operation, ...]) -> Iterator[Range]:
 
 
 def repeats_keys(transaction: Transaction) -> bool:
-    """Tell whether ranges overlap, which lets an answer be many times as large as the store."""
+    """Tell whether a transaction's reads overlap, which can make its answer exceed the store."""
     return any(
         is_in_range(second.key, first.key, first.end)
         for branch in (transaction.success, transaction.failure)
@@ -134,7 +146,8 @@ async def transact_and_read(
     for branch in (transaction.success, transaction.failure):
         left = most_bytes
         for wanted in _reads(branch):
-            with suppress(RevisionError):  # the log tells that, if this branch is taken
+            # If this branch is taken, the logged transaction reports the bad revision.
+            with suppress(RevisionError):
                 found = await store.node.range(wanted, max_bytes=left)
                 if found.more and not found.entries:
                     return None
@@ -159,7 +172,10 @@ def _writes(operation: Operation) -> bool:
 def _without_reads(
     transaction: Transaction, writes_before: bool = False, writes_after: bool = False
 ) -> Transaction:
-    """Drop the reads that the history can answer: it has no state from between two writes."""
+    """Return a transaction without the reads that the history can answer after the commit.
+
+    A read between two writes stays, because the history has no state from inside a transaction.
+    """
 
     def branch(operations: tuple[Operation, ...]) -> Iterator[Operation]:
         writes = [*map(_writes, operations)]
@@ -181,7 +197,11 @@ def _without_reads(
 
 
 async def _with_reads(store: Store, wanted: Any, logged: Any, answer: Any, revision: int) -> Any:
-    """Return the answer to an operation, given that to what was logged in its place."""
+    """Complete the answer to an operation that was logged without its reads, from the history.
+
+    `wanted` is the client's operation, `logged` is the operation that was committed in its place at
+    `revision`, and `answer` is the answer to `logged`.
+    """
     if wanted == logged:
         return answer
     if isinstance(answer, TransactionAnswer):

@@ -1,7 +1,7 @@
 """etcd's services Lock and Election.
 
-Callers queue up under a prefix. The key that was created first has the lock, or leads; the others
-wait until the one before theirs is deleted.
+Callers queue up under a prefix. The key that was created first has the lock, or leads. Every other
+caller waits until the key before its own is deleted.
 """
 
 # ruff: noqa: N802 - the names are those of the calls
@@ -26,12 +26,16 @@ _DEFAULT_TTL_MS = 60_000
 
 
 class Recipes:
-    """Answers the calls of Lock and Election."""
+    """Answers the calls of etcd's services Lock and Election."""
 
     _store: Store
 
     async def _join(self, name: bytes, lease: int, value: bytes) -> tuple[KeyValue, int]:
-        """Queue up, unless this lease has; return the key as it was created or found, and lease."""
+        """Put the caller's key into the queue `name`, unless the lease has a key there already.
+
+        Return the key as it was created or found, and the lease, which is new if the caller gave
+        none.
+        """
         if lease <= 0:
             lease = secrets.randbits(62) + 1
             await self._store.execute(GrantLease(_DEFAULT_TTL_MS, lease))
@@ -49,7 +53,10 @@ class Recipes:
         raise AssertionError(answer)
 
     async def _wait_for_turn(self, name: bytes, mine: KeyValue) -> int:
-        """Return the store's revision when no older key is left; take ours back if cancelled."""
+        """Wait until no key in the queue is older than `mine`, and return the store's revision.
+
+        If the wait fails or is cancelled, the key `mine` is deleted.
+        """
         woken = asyncio.Event()
         try:
             async with self._store.feed.use(woken.set):
@@ -72,7 +79,7 @@ class Recipes:
     async def _wait_changed(
         self, key: bytes, end: bytes, revision: int, woken: asyncio.Event, *, puts: bool
     ) -> None:
-        """Return when something in a range was deleted, or put if `puts`."""
+        """Wait until a key in a range is deleted or, with `puts`, is written."""
         feed = self._store.feed
         watcher = Watcher(key, end, revision, woken.set, puts=puts)
         feed.add(watcher)
@@ -120,7 +127,7 @@ class Recipes:
         return answer.revision
 
     async def Proclaim(self, request: Any) -> Any:
-        """Change what the leader says."""
+        """Change the value of the leader's key."""
         _check_leader(request)
         revision = await self._proclaim(request.leader, request.value)
         return pb.ProclaimResponse(header=self._store.header(revision))
@@ -134,7 +141,7 @@ class Recipes:
         return pb.LeaderResponse(header=header, kv=key_value(found.entries[0]))
 
     async def Observe(self, call: Any) -> None:
-        """Tell the leader's key whenever it is another one, or has another value."""
+        """Send the leader's key, and again whenever the leader or its value changes."""
         woken = asyncio.Event()
         async for request in call:
             prefix, seen = request.name + b"/", 0
@@ -150,7 +157,7 @@ class Recipes:
                     await self._wait_changed(prefix, end, since, woken, puts=True)
 
     async def Resign(self, request: Any) -> Any:
-        """Let the next one lead."""
+        """Delete the leader's key, so that the next candidate leads."""
         _check_leader(request)
         key, revision = request.leader.key, request.leader.rev
         answer = await self._store.transact(

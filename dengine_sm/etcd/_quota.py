@@ -42,7 +42,10 @@ def is_disk_full(problem: BaseException | None) -> bool:
 
 
 def adds_data(command: Command) -> bool:
-    """Tell whether a command can enlarge the store; as in etcd, either branch counts."""
+    """Tell whether a command can enlarge the store.
+
+    As in etcd, a transaction counts if either of its branches has a put.
+    """
     match command:
         case InSession():
             return adds_data(command.command)
@@ -57,7 +60,7 @@ class Space:
     """Keeps the alarms of one node, and enforces its `[server] quota_bytes`.
 
     Args:
-        node: may stop and start meanwhile.
+        node: the node, which may stop and start while it is served.
     """
 
     def __init__(self, node: Node) -> None:
@@ -73,7 +76,7 @@ class Space:
         self._measured_s = 0.0
 
     def admit(self, size_bytes: int) -> None:
-        """Count a write that adds data.
+        """Count a write of `size_bytes` against the quota, and refuse it if there is no room.
 
         Raises:
             RpcError: the alarm NOSPACE is active, or this write has raised it.

@@ -57,18 +57,18 @@ from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import Later, RpcError, Status
 
 VERSION = "3.7.0"
-"""The etcd whose behaviour ours has; clients choose by it what they use."""
+"""The version of etcd that this server imitates and reports. Clients choose features by it."""
 _SHORT_RANGE_BYTES = 64 << 10
 _TRANSACTION_BYTES = 32 << 20
-"""A transaction that writes may return so much, so one that only reads may, too."""
+"""The size of answer that a read-only transaction may always have, since a writing one may too."""
 _CHUNK_BYTES = 1 << 20
-"""Of a streamed range, in one message."""
+"""The bytes of keys and values in one message of `RangeStream`."""
 _PIECE_BYTES = 256 << 10
-"""Of a snapshot, in one message."""
+"""The bytes of a snapshot in one message of the call `Snapshot`."""
 _LONGEST_TTL_S = 9_000_000_000
 _SHORTEST_TTL_S = 2
 _MEMBERS_S = 1.0
-"""For the log to name the nodes, if it has done so before."""
+"""The time limit for the shared log to list the nodes, if an earlier list can be used instead."""
 _EVENTUAL = ReadConsistency.EVENTUAL
 
 
@@ -83,9 +83,10 @@ class Etcd(Recipes, Auth):
     Args:
         node: runs a key-value machine; may stop and start meanwhile.
         logins: checks passwords.
-        max_answer_bytes: above which an answer is oversized; those are sent one at a time.
+        max_answer_bytes: the size above which an answer is oversized. Oversized answers are sent
+            one at a time.
         wait_for_room: returns when an oversized answer can be sent.
-        max_range_bytes: of the keys and values in an oversized answer; more is refused.
+        max_range_bytes: the size limit of the keys and values in an oversized answer.
     """
 
     def __init__(
@@ -104,13 +105,13 @@ class Etcd(Recipes, Auth):
         self._node = node
         self._store = Store(node)
         self.feed = self._store.feed
-        """Other services watch keys through it, too."""
+        """The feed of the store's changes, which the server's own services use too."""
         self.commands = self._store.commands
         self.space = self._store.space
-        """Other services obey its quota, too."""
+        """The quota and the alarms, which apply to the server's own services too."""
         self._url = ""
         self._nodes: Sequence[Mapping[str, Any]] = ()
-        """As the shared log named them last."""
+        """The nodes of the cluster, as the shared log last listed them."""
 
     def announce(self, address: str, *, is_encrypted: bool) -> None:
         """Set where clients reach this node."""
@@ -120,7 +121,7 @@ class Etcd(Recipes, Auth):
     # KV
 
     def Range(self, request: Any) -> Any:
-        """Read keys; one key without options at once."""
+        """Read keys. A request for one key without options takes a fast path without a task."""
         key, is_eventual = request.key, request.serializable
         consistency = consistency_of(is_eventual)
         if key and len(request.ListFields()) == 1 + is_eventual:
@@ -133,7 +134,10 @@ class Etcd(Recipes, Auth):
         return self._range(request, consistency)
 
     def _entry_after_barrier(self, request: Any, barrier: asyncio.Future[None]) -> Any:
-        """Read one key in a cluster; a task or a thread would take longer than the barrier."""
+        """Read one key on a shared log, once the barrier of a linearizable read has passed.
+
+        This is a plain callback, because a task or a thread would take longer than the barrier.
+        """
         barrier.result()
         found = self._node.entry_at_once(request.key, ReadConsistency.EVENTUAL)
         if found is None:
@@ -213,7 +217,8 @@ class Etcd(Recipes, Auth):
         try:
             (answer,) = (await self._store.transact(command)).answers
         except RpcError as exc:
-            # If key and lease are missing, etcd tells the lease, unlike in a transaction.
+            # If both the key and the lease are missing, etcd reports the lease for a put, though
+            # not for a transaction.
             is_missing = exc.status in (Status.NOT_FOUND, Status.INVALID_ARGUMENT)
             if not (is_missing and command.lease) or await self._node.lease(command.lease):
                 raise
@@ -232,7 +237,10 @@ class Etcd(Recipes, Auth):
     async def _transact_large(
         self, refusal: RpcError, transaction: Transaction, *, is_delete: bool = False
     ) -> bytes:
-        """Execute a transaction that the log refused for the size of its answer; else raise."""
+        """Retry a transaction that was rejected as too large, with its reads served from history.
+
+        Raise `refusal` if it has another cause, or if the answer is still too large.
+        """
         if refusal.message != rejection(TOO_LARGE).message or repeats_keys(transaction):
             raise refusal
 
@@ -254,7 +262,7 @@ class Etcd(Recipes, Auth):
         return await asyncio.to_thread(encode_answer, answer, self._store.header(answer.revision))
 
     async def Txn(self, request: Any) -> Any:
-        """Execute a transaction; one that only reads bypasses the log."""
+        """Execute a transaction. A transaction that only reads bypasses the log."""
         transaction = transaction_of(request)
         if all(isinstance(one, Range) for one in operations_in(transaction)):
             operations = [*request.success, *request.failure]
@@ -291,7 +299,7 @@ class Etcd(Recipes, Auth):
     # Watch
 
     async def Watch(self, call: Any) -> None:
-        """Tell changes, on as many watches as the client asks for."""
+        """Stream the changes of keys, for as many watches as the client creates on the stream."""
         woken = asyncio.Event()
         async with self._store.feed.use(woken.set):
             await WatchStream(call, self._store, woken).run()
@@ -309,7 +317,7 @@ class Etcd(Recipes, Auth):
         """Create a lease."""
         if request.TTL > _LONGEST_TTL_S:
             raise error(Status.OUT_OF_RANGE, "too large lease TTL")
-        # By chance: a number that comes again could be taken for the lease that had it before.
+        # The id is random, because a reused id could be mistaken for the lease that had it before.
         lease = request.ID or secrets.randbits(62) + 1
         ttl_ms = max(_SHORTEST_TTL_S, request.TTL) * 1000
         answer = await self._change_lease(GrantLease(ttl_ms, lease))
@@ -355,7 +363,7 @@ class Etcd(Recipes, Auth):
     # Cluster
 
     async def _members(self) -> list[Any]:
-        """Return all nodes, with addresses that clients can use, in the same order on each."""
+        """Return all nodes as etcd's members, sorted so that every node lists the same order."""
         scheme, _, address = self._url.partition("://")
         with suppress(TimeoutError):
             async with asyncio.timeout(_MEMBERS_S if self._nodes else None):
@@ -376,7 +384,7 @@ class Etcd(Recipes, Auth):
     # Maintenance
 
     async def Status(self, _: Any) -> Any:
-        """Describe this node. Each node takes writes; all name the same one as the leader."""
+        """Describe this node. Every node takes writes, but all report the same node as leader."""
         leader = (await self._members())[0].ID
         status = self._node.status()
         size = max(1, self._node.state_bytes())  # `etcdctl` divides by it
@@ -415,7 +423,7 @@ class Etcd(Recipes, Auth):
         return pb.AlarmResponse(header=await self._store.local_header(), alarms=alarms)
 
     async def Defragment(self, _: Any) -> Any:
-        """Give unused disk space back. etcd sends no header here either."""
+        """Give unused disk space back. As in etcd, the response has no header."""
         await self._node.defragment()
         return pb.DefragmentResponse()
 
@@ -435,13 +443,13 @@ class Etcd(Recipes, Auth):
         _, compacted = await self._node.revisions()
         return pb.HashKVResponse(
             header=self._store.header(revision),
-            hash=zlib.crc32(data, 1),  # 0 would look like no answer
+            hash=zlib.crc32(data, 1),  # start at 1, since 0 would look like no answer
             compact_revision=compacted,
             hash_revision=request.revision or revision,
         )
 
     async def Snapshot(self, call: Any) -> None:
-        """Send the store as a database of etcd, and its checksum."""
+        """Send the store as a database file of etcd, followed by the file's checksum."""
         async for _ in call:
             applied = self._node.last_applied
             answer = await self._node.range(Range(b"\0", b"\0"))

@@ -30,12 +30,12 @@ from dengine_sm.rpc import Status
 
 
 def number_of(text: str) -> int:
-    """Return an id that is the same on all nodes."""
+    """Derive a member id from a text, such as an address, so that all nodes get the same id."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") | 1
 
 
 def value_of(result: ApplyResult) -> bytes | None:
-    """Return the value of a result.
+    """Return the value of a command's result, or raise etcd's error for a rejection.
 
     Raises:
         RpcError: the machine rejected the command.
@@ -46,7 +46,7 @@ def value_of(result: ApplyResult) -> bytes | None:
 
 
 class Store:
-    """Executes commands, and knows what headers say.
+    """Executes the commands of etcd's services on a node, and builds their response headers.
 
     Args:
         node: runs a key-value machine; may stop and start meanwhile.
@@ -59,7 +59,10 @@ class Store:
         self.space = Space(node)
         self.member_id = 0
         self._answer = pb.PutResponse()
-        """Has only a header, and is used again and again, which takes a third of the time."""
+        """A response with only a header, which `encoded_header` reuses.
+
+        Reusing it takes a third of the time of building a new response.
+        """
         self._answer_header = self._answer.header
 
     def header(self, revision: int) -> Any:
@@ -74,17 +77,17 @@ class Store:
         return header
 
     def encoded_header(self, revision: int) -> bytes:
-        """Return the header as a part of any answer: all have it as their first field."""
+        """Return an encoded header that can begin any response, since it is field 1 in all."""
         self._fill(self._answer_header, revision)
         encoded: bytes = self._answer.SerializeToString()
         return encoded
 
     async def header_now(self) -> Any:
-        """Return the header of an answer that has no revision of its own."""
+        """Return a header with the store's current revision, for an answer that reads no keys."""
         return await self._header_at(self.node.revisions())
 
     async def local_header(self) -> Any:
-        """Return the header of an answer that needs no other node."""
+        """Return a header with the revision that this node has, without asking the shared log."""
         return await self._header_at(core_of(self.node).local_revisions())
 
     async def _header_at(self, revisions: Awaitable[tuple[int, int]]) -> Any:
@@ -119,7 +122,10 @@ class Store:
         return answer
 
     async def first_created(self, prefix: bytes, before: int = 0) -> RangeAnswer:
-        """Return the key under a prefix that was created first; `before` a revision, the last."""
+        """Return the key under a prefix that was created first.
+
+        With `before`, return instead the last key that was created before that revision.
+        """
         return await self.node.range(
             Range(
                 prefix,

@@ -20,27 +20,36 @@ from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import RpcError, Status
 
 _RESPONSE_BYTES = 1 << 20
-"""A larger response has one revision only, or a fragment of it if the client takes fragments."""
+"""The size at which a watch's response ends.
+
+The changes of one revision may exceed it. They are split only if the client accepts fragments.
+"""
 _FRAGMENT = pb.WatchResponse(fragment=True).SerializeToString()
 _NOTICE_S = 1.0
-"""Time between progress notices to a watch that has nothing to tell."""
+"""The time between the progress notifications to a watch that has no changes."""
 
 
 class _Watch(Watcher):
-    """A watch with its options."""
+    """One watch of an etcd client, with the options of its create request."""
 
     encoded_id = b""
-    """As a field of its responses."""
+    """The watch's id, encoded as a field of a `WatchResponse`."""
     takes_fragments = False
     wants_notices = False
     first_revision = 0
-    """As the client asked; progress before it is not told, or the client would resume there."""
+    """The start revision that the client asked for.
+
+    No progress before this revision is reported, because the client would resume from there.
+    """
     is_idle = False
-    """Nothing was sent since the last time for notices."""
+    """Whether nothing was sent for this watch since the last round of progress notifications."""
     _compacted = 0
 
     def start_at_compacted(self) -> None:
-        """Omit previous values in the first revision: etcd has compacted them."""
+        """Omit the previous values of the first revision, for a watch that starts at a compaction.
+
+        etcd has compacted these values, and does not send them either.
+        """
         self._compacted = self.revision
         self._format = self._format, self.revision
 
@@ -51,12 +60,12 @@ class _Watch(Watcher):
 
 
 class WatchStream:
-    """Answers one client.
+    """Serves one client's `Watch` stream, which can carry many watches.
 
     Args:
         call: yields WatchRequests, and sends WatchResponses.
-        store: its feed is in use.
-        woken: set by the feed.
+        store: the store, whose feed the caller keeps running with `Feed.use`.
+        woken: the event that wakes the stream's sender. The feed sets it when it fails.
     """
 
     def __init__(self, call: Any, store: Store, woken: asyncio.Event) -> None:
@@ -70,7 +79,7 @@ class WatchStream:
         self._next_id = 0
         self._answers: asyncio.Queue[Any] = asyncio.Queue()
         self._ready: dict[int, _Watch] = {}
-        """Watches with something to tell."""
+        """The watches, by id, that have unread changes or have to catch up from the history."""
         self._asks_for_progress = False
         self._is_waiting = False
 
@@ -91,7 +100,9 @@ class WatchStream:
 
     async def _receive(self) -> None:
         while True:
-            await self._answers.join()  # a client that does not read them is not read either
+            # Read no further request until the answers are sent, so that a client that does not
+            # read cannot fill the queue.
+            await self._answers.join()
             try:
                 request = await anext(self._call)
             except StopAsyncIteration:
@@ -116,9 +127,14 @@ class WatchStream:
             self._woken.set()
 
     async def _revisions(self, create: Any) -> tuple[int, int]:
-        """Return the revisions for a new watch, which a node that is cut off also creates."""
+        """Return the store's current and compacted revisions, for creating a watch.
+
+        A node that is cut off from the log uses its local revisions, so that it can create watches
+        too.
+        """
         if create.start_revision and create.prev_kv and create.progress_notify:
-            # `Client` resumes so, and takes a revision below one that it has seen for a restore.
+            # `Client` resumes a watch with these options. It would mistake a stale revision for a
+            # restore, so this read is linearizable.
             return await self._node.revisions()
         return await core_of(self._node).known_revisions()
 
@@ -170,7 +186,7 @@ class WatchStream:
         self._answer(revision, watch_id=watch_id, created=True)
 
     def _wake(self, watch_id: int) -> None:
-        """Tell the client at once if nothing is in the way, and leave the rest to `_send`."""
+        """Send a watch's changes at once if the stream is idle, and leave the rest to `_send`."""
         watch = self._watches[watch_id]
         is_idle = self._is_waiting and not self._woken.is_set()
         if is_idle and self._call.has_room and not watch.is_behind:
@@ -225,7 +241,7 @@ class WatchStream:
             self._is_waiting = False
 
     async def _deliver(self, watch_id: int, watch: _Watch) -> None:
-        """Send some of what a watch has to tell."""
+        """Send a watch's next response, after catching up from the history if it is behind."""
         if watch.is_behind and not watch.unread:
             try:
                 await self._feed.catch_up(watch)
@@ -241,7 +257,7 @@ class WatchStream:
             self._ready[watch_id] = watch
 
     def _responses(self, watch: _Watch) -> Iterator[bytes]:
-        """Yield some of what a watch has to tell: one response, or its fragments."""
+        """Yield a watch's next encoded response, whole or as its fragments."""
         watch.is_idle = False
         revision, changes = watch.read(_RESPONSE_BYTES)
         header = self._encoded_header(max(revision, self._feed.revision))

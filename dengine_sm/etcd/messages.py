@@ -1,4 +1,4 @@
-"""The messages and services of the files in `proto/`."""
+"""The protobuf messages and services of etcd's API, made from the files in `proto/`."""
 
 from __future__ import annotations
 
