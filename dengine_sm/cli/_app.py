@@ -28,7 +28,7 @@ class CommandGroup(click.Group):
     """The built-in commands and those of plugins; each ends with a documented exit code."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Note the URLs on the command line, which no error may show."""
+        """Record the URLs on the command line, so that errors can mask their passwords."""
         ctx.meta[_URLS] = [
             url for one in args for url in re.findall(r"(?s)(?<![\w+.-])[\w+.-]+://.+", one)
         ]
@@ -61,7 +61,7 @@ class CommandGroup(click.Group):
 
     @property
     def commands(self) -> MutableMapping[str, click.Command]:
-        """All commands; this imports their modules, so running one of them avoids it."""
+        """All commands. This imports every command's module, so `get_command` does not use it."""
         for module in _index.MODULES.values():
             importlib.import_module(f"dengine_sm.cli.{module}")
         return self.loaded
@@ -77,9 +77,12 @@ class CommandGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a built-in command, or else a plugin's."""
         if module := _index.MODULES.get(cmd_name):
-            importlib.import_module(f"dengine_sm.cli.{module}")  # it adds its commands
+            # the import registers the module's commands
+            importlib.import_module(f"dengine_sm.cli.{module}")
         found = self.loaded.get(cmd_name)
-        # In earlier releases a plugin brought `cluster`; its log has no `local_servers`.
+        # In earlier releases, a plugin provided the command `cluster`. If such a plugin is
+        # installed, its command wins, because its log has no `local_servers` for the built-in
+        # command.
         if found is not None and cmd_name != "cluster":
             return found
         from dengine_sm._base.installation import installed_entry_points
@@ -92,7 +95,7 @@ class CommandGroup(click.Group):
         return found
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
-        """Complete the name of a command without loading it, or else an option."""
+        """Complete a command's name or an option in the shell, without importing the commands."""
         from click.shell_completion import CompletionItem
 
         rows = [row for rows in _sections(self).values() for row in rows]
@@ -100,7 +103,7 @@ class CommandGroup(click.Group):
         return found + click.Command.shell_complete(self, ctx, incomplete)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands by task, then those of plugins; a broken plugin with its error."""
+        """List the built-in commands by task, then the plugins' commands or their errors."""
         for title, rows in _sections(self).items():
             with formatter.section(title):
                 formatter.write_dl([(f"{name:11}", text) for name, text in rows])
@@ -176,7 +179,7 @@ def main() -> None:
     """
     ctx = click.get_current_context()
     if ctx.invoked_subcommand in _index.MODULES:  # a plugin's command may want colors
-        ctx.color = True  # or click would remove escape sequences from what a pipe gets
+        ctx.color = True  # otherwise click strips escape sequences from piped output
         escape_terminals()
 
 
@@ -189,7 +192,7 @@ def command(
 
 @contextlib.contextmanager
 def needs_extra(extra: str) -> Iterator[None]:
-    """Turn a failing import of what an extra brings into an error that says so.
+    """Turn a missing module inside the block into an error that names the extra to install.
 
     Raises:
         ConfigError: a module that is not ours is missing.

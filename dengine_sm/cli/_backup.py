@@ -69,7 +69,11 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool) -> None:
 
 
 def fetch_backup(file: Path, machine: str | None, ask: Ask) -> None:
-    """Write a backup of the target. Only a node can read the log of any plugin or release."""
+    """Write a backup of the target into `file`.
+
+    A running or temporary node makes it, because only a node can read the log of every plugin and
+    release.
+    """
     from dengine_sm.cli._node_or_offline import running_node
 
     target = ask.target
@@ -77,7 +81,8 @@ def fetch_backup(file: Path, machine: str | None, ask: Ask) -> None:
         config = target.config_of_data()
         if not config.log.url:
             target.data().require_data()
-            with suppress(StorageLockedError):  # it is read in use, as by the other commands
+            # If the directory is in use, `ask` below reads a copy of it, as for other commands.
+            with suppress(StorageLockedError):
                 run_async(_write_stopped(*machine_of_copy(config, machine), file))
                 return
     ask(lambda client: write_backup(client.backup(), file))
@@ -91,10 +96,10 @@ async def _write_stopped(config: NodeConfig, ran: Any, path: Path) -> None:
 
 
 async def write_backup(pieces: AsyncIterator[bytes], path: Path) -> None:
-    """Write the pieces of `Node.backup` or `Client.backup` into a private directory."""
+    """Write the pieces of `Node.backup` or `Client.backup` to a file in a private directory."""
     with (
         storage_errors(path, "write"),
-        open(path, "wb") as file,  # noqa: ASYNC230 - alone
+        open(path, "wb") as file,  # noqa: ASYNC230 - no other task needs the loop
         progress_bar("backing up") as advance,
     ):
         async for piece in pieces:
@@ -102,10 +107,10 @@ async def write_backup(pieces: AsyncIterator[bytes], path: Path) -> None:
 
 
 def verify_backup(file: Path, installer: Installer | None = None) -> SnapshotMetadata:
-    """Check a backup, and return what it is.
+    """Check a backup file, and return the metadata of its snapshot.
 
     Raises:
-        SnapshotError: it is damaged.
+        SnapshotError: the backup is damaged.
     """
     from dengine_sm._admin.verify import check_backup
     from dengine_sm._history.archive import open_backup
@@ -250,7 +255,10 @@ def _installer(target: Target, machine: str | None) -> Installer | None:
 
 
 def _print_extent(installer: Installer | None, as_json: bool) -> None:
-    """Say what "sound" has meant; JSON has the field `installed` for that."""
+    """Print whether `verify` has checked only the bytes, or has installed snapshots too.
+
+    With `--json` this prints nothing, because the field `installed` has that information.
+    """
     text = "only the bytes were checked"
     if installer is None:
         text += "; to try an install as well, add --machine, --backend or --config"
@@ -401,13 +409,16 @@ def restore(
 
 
 def _destination(source: Target, target: Target, bump_revision: int | None) -> Path:
-    """Return the directory to fill; for a shared log, name the command that restores one."""
+    """Return the directory that `restore` fills.
+
+    If the target is a shared log, raise an error that suggests `cluster seed` instead.
+    """
     seed = ["dengine-sm", "cluster", "seed"]
     seed += [as_typed(source.location) if source.kind is Kind.ARCHIVE else "BACKUP"]
     seed += [] if bump_revision is None else ["--bump-revision", str(bump_revision)]
     command = shlex.join([*seed, "--target", as_typed(target.config_file or "URL")])
     if target.config_file is None:
-        target = Target(target.location)  # variables do not configure it
+        target = Target(target.location)  # ignore the settings in environment variables
     new = "it makes a new directory: dengine-sm restore SOURCE --target DIRECTORY"
     advice = dict.fromkeys(Kind, new)
     advice[Kind.LOG] = (

@@ -73,7 +73,11 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
 
 
 async def _is_custom(client: Client) -> bool:
-    """Ask the node; a key-value store would take the bytes for a command of its own."""
+    """Ask the node whether it runs a custom state machine.
+
+    `call` asks before it sends raw bytes, which a key-value store would take for one of its own
+    commands.
+    """
     from dengine_sm.api import node_pb2 as pb
 
     path = "/dengine_sm.v1.NodeService/ApplyInSession"
@@ -85,7 +89,10 @@ async def _is_custom(client: Client) -> bool:
 
 
 def _print(answer: str | bytes) -> None:
-    """Print an application's result, which is JSON, as a line; a pipe gets bytes as they are."""
+    """Print an application's JSON result as a line, or a custom machine's answer as bytes.
+
+    Bytes get a line break only on a terminal, so that a pipe receives them unchanged.
+    """
     click.echo(answer, nl=isinstance(answer, str) or bool(terminal_of(sys.stdout)))
 
 
@@ -115,7 +122,9 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
             try:
                 return await client.call(name, *arguments, only_query=True)
             except ClientError as exc:
-                # The server checks roles first, and a custom machine's readers have no `call:`.
+                # The server checks roles before the kind of machine, and a user who may read a
+                # custom machine has no `call:` role. So PERMISSION_DENIED may mean a custom
+                # machine, too.
                 if exc.code not in ("NOT_FOUND", "PERMISSION_DENIED"):
                     raise
                 if arguments and exc.code == "NOT_FOUND":

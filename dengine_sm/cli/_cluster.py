@@ -1,4 +1,4 @@
-"""`dengine-sm cluster`: a whole cluster on this host, and the beginning of a real one."""
+"""`dengine-sm cluster`: `up` runs a trial cluster on this host, and `seed` fills a new log."""
 
 from __future__ import annotations
 
@@ -119,10 +119,12 @@ def up(
     with storage_errors(directory, "create"):
         directory.parent.mkdir(parents=True, exist_ok=True)  # servers may run as another user
         make_directory(directory)
-    # A running cluster keeps its configuration. The lock is released when the command has ended.
+    # The lock keeps a second `up` from changing a running cluster's configuration. It is released
+    # when the command ends.
     click.get_current_context().with_resource(DirectoryLock(directory).held())
     for stop in _STOP_SIGNALS:
-        if stop == signal.SIGTERM or signal.getsignal(stop) != signal.SIG_IGN:  # as by nohup
+        # Leave a signal ignored if the parent ignores it, as `nohup` does.
+        if stop == signal.SIGTERM or signal.getsignal(stop) != signal.SIG_IGN:
             signal.signal(stop, signal.default_int_handler)
     try:
         for event in local.start_servers():
@@ -240,7 +242,10 @@ def unpack_backup(archive: Path, work: Path) -> PublishedSnapshot:
 
 
 def _has_written(config: NodeConfig, backend: str) -> bool:
-    """Tell whether a directory has a backend's data; a restored one may know only its format."""
+    """Tell whether the data in the configured directory belongs to `backend`.
+
+    A restored directory may not record its backend; then the stored format decides.
+    """
     if stored := stored_by(config.node.data_dir):
         return backend == stored.partition(ON)[0]
     format = next(iter(stored_formats(config.node.data_dir).values()), None)
@@ -250,7 +255,11 @@ def _has_written(config: NodeConfig, backend: str) -> bool:
 def _of_directory(
     source: Path, config: NodeConfig, machine: str | None, work: Path
 ) -> PublishedSnapshot:
-    """Return all that a stopped node has, if its log can be replayed; else its newest snapshot."""
+    """Return the snapshot with which a stopped node's directory seeds a log.
+
+    It has all of the node's data if the node's log can be replayed. Otherwise it is the node's
+    newest snapshot, and a warning names the entries that are left out.
+    """
     newest = next(iter(SnapshotStore(source / "snapshots").list()), None)
     if newest is None and (archives := sorted(source.glob("snapshots/*.dsnap"))):
         return unpack_backup(archives[-1], work)

@@ -55,7 +55,10 @@ def config_check(file: Path | None, as_json: bool) -> None:
 
 
 def _check(file: Path | None, part: str) -> None:
-    """Check the names and values of everything, or try what one part says."""
+    """Load one `part` of the configuration, and try to build a node from it.
+
+    With an empty `part`, only check the names and values of all settings.
+    """
     from dengine_sm.config import load_config
     from dengine_sm.node import NodeBuilder
 
@@ -138,7 +141,7 @@ def _engine_of(log: dict[str, Any]) -> str:
 
 
 def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, Any]:
-    """Hide a plugin's secrets, and what it does not declare: that may be a misspelt secret."""
+    """Hide a plugin's secret options, and undeclared options, which may be misspelt secrets."""
     from dengine_sm.plugins import NoOptions, find, installed_spelling
 
     if not options:

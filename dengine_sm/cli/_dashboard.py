@@ -34,9 +34,15 @@ if TYPE_CHECKING:
     from dengine_sm.rpc._web import Answer
 
 _VIEWS = re.compile(r"status|machine/(calls|tasks|fields(/[^/]*)?)")
-"""The paths that the page reads. The private socket also runs commands, so no other path passes."""
+"""The paths that the status page reads, and the only ones that the dashboard forwards.
+
+Other paths of the node's private socket can run commands.
+"""
 _ANSWER_S = 4.0
-"""The page waits a second longer, so it can tell a silent node from a silent dashboard."""
+"""How long the dashboard waits for the node's answer.
+
+The page waits a second longer, so it can tell a silent node from a silent dashboard.
+"""
 _JSON = {"content-type": "application/json", "cache-control": "no-store"}
 _PLAIN = {"content-type": "text/plain; charset=utf-8"}
 
@@ -85,7 +91,7 @@ def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -
     elif machine is not None:
         raise click.UsageError("--machine: expected the URL of a log as --target")
     else:
-        if not data.path.is_dir():  # an empty one may get its data later
+        if not data.path.is_dir():  # an empty directory may get its data later
             data.require_data()
         pages = _Pages(os.path.abspath(data.path), socket_of(data.path))
     if (address := running_node(target)) and not address.startswith("unix:"):
@@ -94,7 +100,7 @@ def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -
 
 
 class _Pages:
-    """Serves the page, and passes its requests on to the private socket of a node.
+    """Serves the status page, and forwards its requests to the private socket of a node.
 
     Args:
         target: the value of `--target` in the commands that the page suggests.
@@ -104,11 +110,14 @@ class _Pages:
     def __init__(self, target: str, socket: Path | None) -> None:
         self.socket, self.obstacle = socket, ""
         self.about = {"target": shlex.quote(target), "is_directory": bool(socket), "visitor": False}
-        """What the page gets under `dashboard` in the status."""
+        """Facts about this dashboard, which the page receives in the status's field `dashboard`."""
         # The token is in the path, because browsers send a cookie to every port of a computer.
         self.token = secrets.token_urlsafe(24)
         self._missed = asyncio.Event()
-        """A request that finds no node sets this, so the page sets the pace of reconnecting."""
+        """Set by a status request that finds no working node; `follow` then connects again.
+
+        The page's polling thus sets the pace of reconnecting.
+        """
 
     async def __call__(
         self, method: str, path: str, headers: Mapping[str, str], body: bytes
@@ -135,7 +144,10 @@ class _Pages:
         return code, _JSON, json.dumps(answer).encode()
 
     def _get(self, path: str) -> tuple[int, dict[str, Any]]:
-        """Connect for each request, so that it reaches whichever process hosts the node now."""
+        """Send a GET request to the node's socket, and return the status and the JSON body.
+
+        Each request connects anew, so that it reaches whichever process runs the node now.
+        """
         from dengine_sm.rpc import _unix
 
         if (socket := self.socket) is None:
@@ -147,13 +159,17 @@ class _Pages:
                 connection.request("GET", path)
                 response = connection.getresponse()
                 return response.status, json.load(response)
-        except (FileNotFoundError, ConnectionRefusedError):  # a killed host leaves its socket
+        # A killed primary worker leaves its socket, which refuses connections.
+        except (FileNotFoundError, ConnectionRefusedError):
             return 503, {"lost": "closed", "message": "no process hosts the node"}
         except (OSError, ValueError, http.client.HTTPException) as exc:
             return 503, {"lost": "silent", "message": str(exc)}
 
     async def follow(self, log: Target, machine: str | None, announce: Callable[[], None]) -> None:
-        """Keep a node on a shared log, and announce the first one or raise its failure."""
+        """Keep the page connected to a running or temporary node on a shared log.
+
+        Call `announce` once the first node is reached. If the first attempt fails, raise its error.
+        """
         for attempt in itertools.count():
             try:
                 async with node_for(log, Use.FOLLOW, machine, runs_code=False) as reached:
@@ -195,7 +211,7 @@ async def _serve(
         pages.follow(log, machine, announce) if log else asyncio.Event().wait()
     )
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        if signal.getsignal(number) != signal.SIG_IGN:  # as by `nohup`
+        if signal.getsignal(number) != signal.SIG_IGN:  # `nohup` has set it to be ignored
             asyncio.get_running_loop().add_signal_handler(number, work.cancel)
     if log is None:
         announce()

@@ -1,4 +1,4 @@
-"""Prints the dump of an application, and reads one from a running node."""
+"""Prints the dump of an application, and fetches a dump from a running node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 def print_lines(lines: Iterator[bytes]) -> bool:
-    """Print a dump, whose first line counts the others, and tell whether it has any field."""
+    """Print the lines of a dump, and return whether the dump has any field.
+
+    The first line has the number of lines of each field, which the progress bar uses.
+    """
     out, head = sys.stdout.buffer, next(lines)
     out.write(head)
     total = sum((fields := json.loads(head)["fields"]).values())
@@ -80,7 +83,10 @@ def _complete_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
 
 
 def is_key_value(log_range: LogRange) -> bool:
-    """Tell a key-value store from an application; raise `UnsupportedError` for other machines."""
+    """Return True for the data of a key-value store, and False for that of an application.
+
+    Raise `UnsupportedError` for any other machine.
+    """
     if not log_range.is_key_value and log_range.data_name is None:
         raise UnsupportedError(
             f"the data has the format {log_range.format!r}, expected keys and values, or a Machine"

@@ -85,7 +85,8 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
 
 def _check_replaceable(file: Path) -> None:
     file = file.resolve()
-    for journal in (f"{file}-wal", f"{file}-journal"):  # SQLite would apply it to the new file
+    # SQLite would apply an old journal to the new file.
+    for journal in (f"{file}-wal", f"{file}-journal"):
         if os.path.exists(journal):
             raise ConfigError(f"{journal}: exists; close the database, or choose another name")
     if os.path.exists(file) and file.stat().st_size:

@@ -26,7 +26,7 @@ def old_option(*names: str, advice: str, **settings: Any) -> Callable[[Function]
 
 
 def without(removed: Mapping[str, str]) -> type[click.Command]:
-    """Return a class of commands that has advice for each removed flag."""
+    """Return a click command class that answers each flag in `removed` with its advice."""
 
     class Command(click.Command):
         def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 Json: TypeAlias = dict[str, Any]
 Found: TypeAlias = tuple[int, int, Json]
-"""Position, time and description of a commit."""
+"""A commit's log index, its time in milliseconds, and its description as JSON."""
 
 _SHOWN_CHARACTERS = 200
 _KV_NAMES = {
@@ -128,7 +128,7 @@ def history(
             found = _commits(log_range, scratch, filters, lambda size: progress.advance(task, size))
             if not limit:
                 if terminal_of(sys.stdout):
-                    progress.live.stop()  # the lines show the progress
+                    progress.live.stop()  # the printed commits show the progress instead
                 _print(found, zone, as_json)
                 return
             newest = [*deque(found, limit + 1)]
@@ -142,7 +142,7 @@ def _note(text: str) -> None:
 
 
 def _before(since: Moment | None) -> Moment:
-    """Return the moment whose state the first commit to list has changed."""
+    """Return the moment just before `since`, whose state the first listed commit has changed."""
     from dengine_sm._history.source import OLDEST
 
     if since is None:
@@ -231,13 +231,14 @@ def _shown_command(data: bytes) -> Json:
 
 
 def _kv_calls(data: bytes, filters: _Filters) -> list[Json] | None:
-    """Return a command of a key-value store without its values; None if it does not match."""
+    """Describe a key-value command without its values; None if the filters exclude it."""
     try:
         command: Any = kv.decode_command(data)
     except ValueError:
         return None if filters.commands or filters.key is not None else []
     command = command.command if isinstance(command, kv.InSession) else command
-    is_upkeep = type(command) in _KV_UPKEEP or command == kv.SetUsers()  # which only reads them
+    # An empty `SetUsers` only reads the users.
+    is_upkeep = type(command) in _KV_UPKEEP or command == kv.SetUsers()
     if is_upkeep and not filters.has_upkeep:
         return None
     parts = [command, *_writes_in(command)]

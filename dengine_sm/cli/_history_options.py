@@ -1,4 +1,4 @@
-"""Options for the commands that read the history, and where they find it."""
+"""The options of the commands that read the history, and how these commands open it."""
 
 from __future__ import annotations
 
@@ -42,13 +42,16 @@ def read_range(
     *,
     is_copied: bool = False,
 ) -> Iterator[tuple[LogRange, Path]]:
-    """Yield `range_of` a target, and a temporary directory; say on stderr what `until` means.
+    """Yield the target's history between two moments, and a temporary directory.
+
+    If `until` is given, print on stderr which log index and time it stands for.
 
     Args:
-        source: given an `Ask`, a node sends the history that cannot be read in place.
+        source: the target. If it is an `Ask`, a running node sends the history that cannot be read
+            from files.
         since: see `range_of`.
         until: see `range_of`.
-        branch: of a continuous backup; None for the current one.
+        branch: the branch of a continuous backup; None for the current branch.
         is_copied: see `InDirectory`.
     """
     target = source.target if isinstance(source, Ask) else source

@@ -46,9 +46,10 @@ def import_machine(place: str) -> Any:
 
 
 def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
-    """Return what a stopped node ran: `--machine`, or the backend that its state was stored by.
+    """Return the configuration and the state machine with which a stopped node has run.
 
-    The configured backend may be another one. It would replace the state.
+    The machine is the class of `--machine`, or else the backend that stored the state. The
+    configured backend is only the last resort, because a different backend would replace the state.
     """
     section, installed = config.state_machine, installed_entry_points(GROUP).names
     backend, _, storage = stored_by(config.node.data_dir).partition(ON)
@@ -60,7 +61,10 @@ def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeCon
 
 
 def machine_of_copy(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
-    """Return what can back up a stopped node; an application needs no `--machine` for that."""
+    """Return a configuration and a state machine that can back up a stopped node.
+
+    An application can be backed up without its class, so it needs no `--machine`.
+    """
     from dengine_sm._admin.visit import machine_for
 
     config, chosen = machine_of_stopped(config, machine)

@@ -58,11 +58,11 @@ if TYPE_CHECKING:
     from dengine_sm.client import Client
 
 _BOOKMARK = b"dengine-sm/load/"
-"""Begins the key under which the state remembers how far a file is loaded."""
+"""The prefix of the bookmark, a key in which the state records how far a file is loaded."""
 _BATCH_LINES = 1000
 _BATCH_BYTES = 1 << 20
 _MAX_COMMAND_BYTES = 18 << 20
-"""Larger ones do not fit into a request."""
+"""The size limit of one line's command. A larger command does not fit into a request."""
 _TOO_LARGE = re.compile(r"message of \d+ bytes, expected at most")
 _OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
 _PLACES = (Kind.LOG, Kind.BACKUP, Kind.ARCHIVE, Kind.CONFIG)
@@ -117,7 +117,7 @@ def load(
     line in another encoding, and a line larger than the node's `max_request_bytes`. The dump of an
     application is refused with exit code 2; copy one with `backup` and `restore`.
     """  # noqa: D301 - click needs a real \b
-    with suppress(StorageError):  # loading reports it
+    with suppress(StorageError):  # the load itself reports an unreadable file
         if any(_OF_APPLICATION.match(text) for _, text in _read_lines(file, 0, 1)):
             raise click.UsageError(
                 "the file is the dump of an application, and load takes only keys and values. "
@@ -139,7 +139,7 @@ def load(
     try:
         ask(send)
     except (DEngineError, KeyboardInterrupt) as exc:
-        if getattr(exc, "code", "") != "UNIMPLEMENTED":  # then no attempt would do better
+        if getattr(exc, "code", "") != "UNIMPLEMENTED":  # after UNIMPLEMENTED, resuming cannot help
             text = f"{job.lines} lines are done; run the same command again to resume"
             click.echo(text, err=True)
         raise
@@ -151,19 +151,22 @@ def load(
 
 @attrs.define
 class _Load:
-    """Sends a file batch by batch; each says in the state how far it goes."""
+    """Sends a file's lines in batches. Each batch also stores how far the file is loaded."""
 
     key: bytes
-    """Where the state remembers how far the file is loaded."""
+    """The bookmark: the key in which the state records how far the file is loaded."""
     as_json: bool
     lines: int = 0
-    """Lines done with: loaded, blank or refused."""
+    """The number of lines that are done, whether they were loaded, blank or refused."""
     sent: int = 0
-    """Commands that were acknowledged; the bookmark does not carry this to the next run."""
+    """The number of acknowledged commands.
+
+    The bookmark does not store it, so a load that resumes from the bookmark counts from 0.
+    """
     refused: int = 0
     record: ResumeFile | None = None
     _batch: dict[int, bytes] = attrs.field(factory=dict)
-    """Commands by the number of their line."""
+    """The encoded commands of the next batch, by the number of their line."""
 
     async def resume(self, client: Client) -> None:
         if self.record:
@@ -218,7 +221,7 @@ class _Load:
         self._tell("progress", lines=lines, sent=self.sent, refused=self.refused)
 
     async def _send_less(self, client: Client, lines: int, is_end: bool) -> None:
-        """Send a batch that is too large for the node in halves; refuse a single line."""
+        """Send a batch that is too large for the node in halves, or refuse it if it is one line."""
         batch = [*self._batch.items()]
         if half := len(batch) // 2:
             self._batch = dict(batch[:half])
@@ -241,7 +244,7 @@ class _Load:
 
 
 def _read_lines(file: Path, done: int, until_line: int | None) -> Iterator[tuple[int, bytes]]:
-    """Yield the lines that are left, with their numbers; a terminal shows the progress."""
+    """Yield a file's lines after the first `done`, with their numbers, and show the progress."""
     number = 0
     try:
         with open_with_progress(file) as raw:
@@ -265,14 +268,14 @@ class _Line:
     key_base64: bool = False
     value_base64: bool = False
     t: float | None = None
-    """When it happened; not used, a log has times of its own."""
+    """The time of the operation. It is accepted but ignored, since the log has its own times."""
 
 
 def _command_of(text: bytes) -> bytes:
-    """Return the encoded command of a line; nothing for a blank one.
+    """Return the encoded command of a line, or empty bytes for a blank line.
 
     Raises:
-        ValueError, ConfigError: it is none.
+        ValueError, ConfigError: the line is not a valid put or delete.
     """
     decoded = inputs.decode(text).strip()
     if not decoded:
@@ -372,7 +375,10 @@ def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
 
 
 def _is_served(target: Target) -> bool:
-    """Tell whether to ask a node, which has the application's code. `--from` reads the files."""
+    """Tell whether `dump` asks a running node, which has the application's code.
+
+    A directory that is given with `--from` is always read from its files.
+    """
     if target.kind is Kind.DIRECTORY and target.spelling == "--target":
         return bool(hosted_address(target.location.path))
     return target.kind is Kind.SERVERS
@@ -384,7 +390,7 @@ async def _of_application(client: Client) -> Client | None:
 
 
 def keys_of(log_range: LogRange, scratch: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
-    """Return the keys at the end of a log_range, with their values and times to live."""
+    """Return the keys at the end of a log range, with their values and times to live."""
     from dengine_sm._history.replay import keys_at
 
     items = read_snapshot(keys_at(log_range, scratch).directory)

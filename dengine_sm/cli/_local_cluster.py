@@ -31,7 +31,7 @@ from dengine_sm.files import read_file, write_file, write_whole
 from dengine_sm.plugins import LogBackend, find, installed, installed_spelling
 
 _FIRST_LOG = "nats"
-"""The default, and the log of all directories that do not name theirs."""
+"""The default log, which is also the log of a cluster's directory without the file `LOG`."""
 _STOP_S = 60.0
 _POLL_S = 0.2
 
@@ -76,12 +76,12 @@ def _choose_log(directory: Path, wanted: str | None) -> str:
 
 
 class LocalCluster:
-    """The servers of a log, and some nodes.
+    """Runs the servers of a shared log, and some nodes, as child processes for `cluster up`.
 
     Args:
-        directory: keeps everything; the caller holds its lock.
-        port: of the first node; all other ports follow.
-        log: None for that of the directory, or the default.
+        directory: holds the data of all servers and nodes. The caller holds its lock.
+        port: the port of the first node. All other ports follow it.
+        log: the name of the log; None for the log that the directory has, or else the default.
     """
 
     def __init__(self, directory: Path, port: int, log: str | None) -> None:
@@ -109,17 +109,18 @@ class LocalCluster:
                 write_file(self._directory / "LOG", self._log.encode())
             self.servers[facts["name"]] = process
             yield {"event": "server", **facts}
-        # For `cluster seed`, also if no node starts.
+        # `cluster seed` needs this configuration, even if no node starts.
         self._write(self._directory / "log.toml", NodeConfig(log=self._section()))
 
     def _section(self) -> LogSection:
         return LogSection(engine=self._log, options=dict(self._local.options()))
 
     def _write(self, file: Path, config: NodeConfig) -> None:
-        write_whole(file, config_to_toml(config).encode())  # private: it may have a password
+        # The file is private, because it may have a password.
+        write_whole(file, config_to_toml(config).encode())
 
     def start_node(self, backend: str | None, machine: str | None, *, as_json: bool) -> None:
-        """Start the next node; without `as_json`, it prints by itself that it is ready."""
+        """Start the next node. Without `as_json`, the node prints its own `ready` line."""
         name = f"node-{len(self._nodes) + 1}"
         file = self._configure_node(name, len(self._nodes), backend)
         # A node imports from the present directory only if this process does, as with `python -m`.
@@ -135,7 +136,7 @@ class LocalCluster:
             stdout=subprocess.PIPE if as_json else None,
             env={key: value for key, value in os.environ.items() if key.upper() not in ignored},
             preexec_fn=signal_at_parent_death(signal.SIGKILL),
-            start_new_session=True,  # Ctrl-C is for the parent, which stops them in order
+            start_new_session=True,  # only the parent gets Ctrl-C; it stops the nodes first
         )
         if as_json:
             threading.Thread(target=self._collect, args=[node.stdout], daemon=True).start()
@@ -147,7 +148,8 @@ class LocalCluster:
             file, data_dir = data_dir / "node.toml", data_dir / "data"
             if backend is None and file.exists():
                 backend = load_config(file).state_machine.backend
-        port = self._port + number + (30 if number >= 10 else 0)  # the servers have those between
+        # The log's servers use the 30 ports after those of the first ten nodes.
+        port = self._port + number + (30 if number >= 10 else 0)
         config = NodeConfig(
             node=NodeSection(name=name, data_dir=data_dir),
             state_machine=StateMachineSection(backend=backend or "file"),
@@ -195,7 +197,7 @@ class LocalCluster:
         return None
 
     def stop(self) -> None:
-        """Stop the nodes first: they need the servers to finish."""
+        """Stop the nodes and then the servers, because the nodes need the servers to shut down."""
         try:
             for process in self._nodes.values():
                 process.terminate()

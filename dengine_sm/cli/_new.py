@@ -34,7 +34,7 @@ _TAKEN = {
     *("SimpleStateMachine", "Workload"),
     *dir(builtins),
 }
-"""The names that the templates of machines need for something else."""
+"""The names that a new project's class must not get, since the templates use them already."""
 
 
 @command(

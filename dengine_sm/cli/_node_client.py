@@ -36,27 +36,31 @@ _TARGETS = {
 
 @attrs.define
 class Ask:
-    """Calls the node of a target, and waits for the answer."""
+    """Lets a CLI command call the node of its `--target`, and waits for the answer.
+
+    If no node runs there, a temporary node or an excerpt of the state answers instead.
+    """
 
     target: Target
     use: Use
     machine: str | None
-    """`--machine`, for a temporary node."""
+    """The value of `--machine`: the class that a temporary node would run."""
     runs_code: bool
     """Whether a command or query of an application will run."""
     timeout_s: float
     tls_files: tuple[str | None, str | None, str | None]
     has_read_copy: bool = False
-    """Whether the files of a directory or a backup have answered, and no running node."""
+    """Whether the last answer came from the files of a directory or a backup, not a live node."""
     has_started_node: bool = False
     """Whether a temporary node has answered."""
 
     def __call__(
         self, call: Callable[[Client], Awaitable[T]], question: Question | None = None, /
     ) -> T:
-        """Hand a client to `call`, and return what that gives.
+        """Run `call` with a client of the target's node, and return its result.
 
-        Where no node runs, a `question` gets the same from an excerpt of a `Machine`'s state.
+        If no node runs, `question` may compute the same result from an excerpt of a `Machine`'s
+        state, so that no temporary node has to start.
         """
         return run_async(self._visit(call, question))
 
@@ -79,7 +83,7 @@ class Ask:
 
         is_private = self.target.kind is not Kind.SERVERS and address.startswith("unix:")
         context = None if is_private else _ssl_context(address, *self.tls_files)
-        # The token is a variable only: every user of a computer sees its command lines.
+        # The token has no flag, because every user of a computer can see all command lines.
         token = os.environ.get("DENGINE_SM_TOKEN") or None
         client = Client(address, timeout_s=self.timeout_s, token=token, ssl_context=context)
         async with client:
@@ -120,7 +124,7 @@ def _file_option(name: str, help_text: str) -> Callable[[Function], Function]:
 def _ssl_context(
     address: str, ca: str | None, cert: str | None, key: str | None
 ) -> ssl.SSLContext | None:
-    """Return how to encrypt, or None without a CA or an https:// address."""
+    """Return the client's TLS context; None if there is neither a CA nor an https:// address."""
     if not ca and "https" not in map(inputs.scheme, inputs.items(address)):
         if cert or key:
             raise ConfigError("--tls-cert, --tls-key: expected --tls-ca as well")
@@ -145,7 +149,7 @@ def node_options(
     """Add `--target`, `--timeout` and TLS; the command gets the argument `ask`, an `Ask`.
 
     Args:
-        use: of the data.
+        use: what the command does with the data.
         earlier: see `target_option`.
         may_override: see `target_option`.
         timeout_help: for a command that treats the default of `--timeout` in its own way.

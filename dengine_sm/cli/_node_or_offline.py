@@ -1,6 +1,7 @@
 """Finds the running node of a directory or a log, or else answers without one.
 
-An excerpt of the state answers the small questions on a `Machine`; a temporary node, all others.
+An excerpt of the state answers small questions about a `Machine`, such as its status. A temporary
+node answers all other calls.
 
 The excerpt is filtered from the newest snapshot and the log after it. A snapshot that is not on
 disk is downloaded to TMPDIR. A backup file is read whole, as is the backup that `plan` takes from a
@@ -61,13 +62,16 @@ if TYPE_CHECKING:
 
 @attrs.frozen
 class Reached:
-    """A node that serves a command."""
+    """What `node_for` has found for a CLI command: a node's address, or the answer itself."""
 
     address: str
     is_temporary: bool = False
     is_copy: bool = False
     answer: Any = None
-    """That to the command's question; then no node was started."""
+    """The answer to the command's `question`, if an excerpt of the state could give it.
+
+    In that case no node was started, and `address` is empty.
+    """
 
 
 @asynccontextmanager
@@ -79,7 +83,10 @@ async def node_for(
     timeout_s: float = 0.0,
     question: Question | None = None,
 ) -> AsyncIterator[Reached]:
-    """Yield a node for any target but servers; the arguments are those of `Ask`."""
+    """Yield the running node of a target, or else a temporary node or an excerpt's answer.
+
+    The target must not be the address of a server. The arguments are those of `Ask`.
+    """
     if use is not Use.READ:
         await _wait_for_lock(target, timeout_s)
     if address := running_node(target):
@@ -92,7 +99,8 @@ async def node_for(
         scratch = Path(stack.enter_context(temporary))
         given = config, scratch, machine, runs_code, question
         visit: AbstractAsyncContextManager[Node] | Reached
-        if data.kind is Kind.LOG:  # Ctrl-C leaves a thread behind that only reads from servers
+        # Ctrl-C may abandon this daemon thread, which is safe because it only reads from servers.
+        if data.kind is Kind.LOG:
             visit = await in_daemon(partial(_on_log, *given), "dengine-sm-read")
         elif use is Use.READ and data.kind is Kind.BACKUP:
             visit = await in_daemon(partial(_on_copy, data, *given), "dengine-sm-read")
@@ -104,9 +112,11 @@ async def node_for(
             yield visit
             return
         node = await stack.enter_async_context(visit)
-        if runs_code and use is Use.WRITE:  # the service would give the command another meaning
+        # A service with other code would give the command another meaning.
+        if runs_code and use is Use.WRITE:
             require_deployed(node)
-        # It asks for no login, because the URL or the files give access to all data anyway.
+        # This server asks for no login, because the URL or the files give access to all data
+        # anyway.
         server = private_server(node, socket := scratch / "socket")
         await server.start()
         stack.push_async_callback(server.stop, grace_s=0)
@@ -134,7 +144,8 @@ def running_node(target: Target) -> str | None:
     if target.kind is Kind.DIRECTORY:
         return address_in(target.location.path)
     config = target.config()
-    # A server may want a login, which the holder of the URL does not need.
+    # For a URL, skip the server of `dengine-sm run`: it may require a login, whereas the URL itself
+    # gives access.
     return (hosted_address if config.log.url else address_in)(config.node.data_dir)
 
 
@@ -148,7 +159,8 @@ def _on_log(
     with on_servers(config, scratch) as log:
         chosen = _machine_of(log.name, log.format, config, machine, runs_code)
         if question is not None and data_name_in(log.format):
-            # A node explains why a log is of no use, and starts again if it is purged meanwhile.
+            # After one of these errors, fall back to a temporary node. It explains why the log is
+            # unusable, and it starts again if the log is purged while it reads.
             with suppress(StorageError, SnapshotError, PurgedError):
                 present = range_of(log, None, None)
                 if (answer := _answer(question, present, chosen, config, scratch, log)) is not None:
@@ -164,7 +176,7 @@ def _answer(
     scratch: Path,
     log: OnServers | None = None,
 ) -> Any:
-    """Answer from an excerpt of a `Machine`'s state; return None if that takes a node."""
+    """Answer `question` from an excerpt of a `Machine`'s state; None if a node is needed."""
     from dengine_sm.application import Machine
     from dengine_sm.application._hosted.admin import excerpts, inspection
 
@@ -184,7 +196,10 @@ def _machine_of(
     runs_code: bool,
     stored: str = "",
 ) -> Any:
-    """Choose the state machine; a wrong one would publish wrong snapshots, or misread the data."""
+    """Choose the state machine that reads the data's `format`, or raise if none is known.
+
+    It never guesses, because a wrong machine would publish wrong snapshots, or misread the data.
+    """
 
     def formats_of(chosen: Any) -> list[str]:
         return NodeBuilder(config).state_machine(chosen).source().formats()
@@ -213,7 +228,10 @@ def _on_copy(
     runs_code: bool,
     question: Question | None,
 ) -> AbstractAsyncContextManager[Node] | Reached:
-    """Read a directory or a backup as a restore does, which takes no lock and changes nothing."""
+    """Answer from an excerpt of a directory or a backup, or return a temporary node on a copy.
+
+    The data is read as by a restore, which takes no lock and changes nothing.
+    """
     stored = ""
     if data.kind is Kind.DIRECTORY:
         DataDirectory(data.path).refuse_moved()
@@ -250,7 +268,8 @@ def _in_place(
         raise ConfigError(
             f"{data}: has no log of its own; give its .toml file or its log's URL as --target"
         )
-    if (owner := path.stat().st_uid) != os.geteuid():  # its node could not use our files
+    # The owner's node could not use the files that this process would create.
+    if (owner := path.stat().st_uid) != os.geteuid():
         raise ConfigError(f"{data}: belongs to the user {owner}; run this command as that user")
     format, stored = next(iter(stored_formats(path).values()), ""), stored_by(path)
     if machine_for(format) is None and not (has_settings or machine):
@@ -258,7 +277,8 @@ def _in_place(
     config, chosen = machine_of_stopped(config, None)
     if kind_of(format) is MachineKind.KEY_VALUE and machine is None:
         return visiting_in_place(config, stored or chosen)
-    if storage := stored.partition(ON)[2]:  # also if it is not installed, which is then the error
+    # Use the stored engine even if it is not installed, so that the error names it.
+    if storage := stored.partition(ON)[2]:
         section = attrs.evolve(config.state_machine, storage=storage)
         config = attrs.evolve(config, state_machine=section)
     return visiting_in_place(config, _machine_of(data, format, config, machine, runs_code, stored))
@@ -277,7 +297,7 @@ def describe(target: Target, format: str) -> dict[str, Any]:
 
 
 def of_copy(status: dict[str, Any], data: Location) -> dict[str, Any]:
-    """Keep what a temporary node's status says about the data, and not about that node."""
+    """Reduce a temporary node's status to the facts about the data, without those of the node."""
     is_directory = data.kind is Kind.DIRECTORY
     kept = ("format", "last_applied", "commit_index", "entries", "machine")
     return {
@@ -288,7 +308,10 @@ def of_copy(status: dict[str, Any], data: Location) -> dict[str, Any]:
 
 
 def with_starting_nodes(machine: dict[str, Any], target: Target) -> dict[str, Any]:
-    """Add the progress of the processes on this computer that check a deploy and do not serve."""
+    """Add to a machine's status the progress of local processes that still check their deploy.
+
+    These processes do not serve yet, so they cannot be asked.
+    """
     if target.kind in (Kind.BACKUP, Kind.ARCHIVE):
         return machine
     is_directory = target.kind is Kind.DIRECTORY
@@ -297,7 +320,7 @@ def with_starting_nodes(machine: dict[str, Any], target: Target) -> dict[str, An
 
 
 def without_visitor(status: dict[str, Any]) -> dict[str, Any]:
-    """Leave the temporary nodes of operators out of the live nodes."""
+    """Remove the temporary nodes of CLI commands from the live nodes in a status."""
     if nodes := (status["shared_log"] or {}).get("nodes"):
         nodes[:] = [one for one in nodes if f"/{VISITOR}-" not in one["node"]]
     return status

@@ -1,4 +1,4 @@
-"""Text and JSON on stdout, and bytes in either."""
+"""Prints the results of commands as text, tables or JSON, and shows their progress."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def print_json(value: Any) -> None:
 def print_result(
     as_json: bool, facts: object, shown: str | bytes | Iterable[Sequence[object]]
 ) -> None:
-    """Print a result as JSON, a list with a line for each item; or else as text or a table."""
+    """Print `facts` as JSON, or else `shown` as text or as a table.
+
+    If `facts` is a list, each item gets its own line of JSON.
+    """
     if as_json:
         for one in facts if isinstance(facts, list) else [facts]:
             print_json(one)
@@ -69,7 +72,7 @@ def _printable(cell: object) -> str:
 
 @contextmanager
 def progress_display(*, counts_bytes: bool = True) -> Iterator[Progress]:
-    """Yield a display of amount and elapsed time, which only a terminal on stderr shows."""
+    """Yield a progress display, which is shown only if stderr is a terminal."""
     from rich import progress
     from rich.console import Console
 
@@ -82,7 +85,8 @@ def progress_display(*, counts_bytes: bool = True) -> Iterator[Progress]:
     with ExitStack() as stack:
         if console.is_terminal:
             stack.enter_context(shown)
-            stack.enter_context(redirect_stderr(escaping(sys.stderr)))  # rich has put its own there
+            # rich has replaced `sys.stderr` with its own stream, which has to be escaped too.
+            stack.enter_context(redirect_stderr(escaping(sys.stderr)))
         yield shown
 
 
@@ -97,13 +101,13 @@ def progress_bar(
 
 @contextmanager
 def open_with_progress(file: Path) -> Iterator[BinaryIO]:
-    """Open a file to read it once; a terminal shows how far that is."""
+    """Open a file to read it once, and show the progress of reading on a terminal."""
     with progress_display() as shown, shown.open(file, "rb", description="reading") as stream:
         yield stream
 
 
 def answer_no(reason: str) -> NoReturn:
-    """End with the exit code that says no."""
+    """Print `reason`, and end the command with exit code 1, which stands for a negative answer."""
     click.echo(reason, err=True)
     raise click.exceptions.Exit(_exit_codes.NEGATIVE)
 

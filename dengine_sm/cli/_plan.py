@@ -74,7 +74,7 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
     settings = config.state_machine.options if config else {}
     limits = Limits(settings.get("max_key_bytes"), settings.get("max_value_bytes"))
     found = _plan_for(cls, limits, ask, machine)
-    if config and history_in(config):  # only `connect` stores it
+    if config and history_in(config):  # only `connect` stores the retention
         directory = Directory(config, is_configured=True)
         old, new = directory.stored_history(), config.history
         if new != old and directory.socket.parent.is_dir():
@@ -86,7 +86,7 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
 
 
 def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
-    """Plan on an excerpt of the state; on the whole state only if the plan asks for other rows."""
+    """Plan the deploy on an excerpt of the state, or on the whole state if it needs other rows."""
     from dengine_sm.application._hosted.admin.excerpts import excerpt_of, unless_left_out
     from dengine_sm.application._hosted.admin.past_rows import rows_at
     from dengine_sm.application._internal import plan_of
@@ -112,10 +112,10 @@ def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
 
 
 def _read(stack: ExitStack, ask: Ask, machine: str, data_name: str) -> tuple[LogRange, Path]:
-    """Return the target's range up to the present, with a temporary directory.
+    """Return the target's log range up to the present, and a temporary directory.
 
-    What cannot be read in place goes through a node's backup. A node can read the log of any
-    plugin, and it explains why a directory is of no use to a class.
+    Data that cannot be read in place is backed up by a node first. A node can read the log of any
+    plugin, and its errors explain why a directory does not fit the class.
     """
     from dengine_sm._history.source import NoHistoryError
 

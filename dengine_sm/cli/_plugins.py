@@ -38,7 +38,7 @@ def backends(as_json: bool) -> None:
     kinds: dict[str, Any] = {"log.engine": LogBackend, "backup": BackupBackend}
     found = [("state_machine.backend", one) for one in installed(Backend)]
     for setting, kind in kinds.items():
-        broken = {one.name for _, one in found if one.error}  # each is listed once
+        broken = {one.name for _, one in found if one.error}  # list a broken plugin only once
         found += [(setting, one) for one in installed(kind) if one.plug or one.name not in broken]
     rows = [
         {

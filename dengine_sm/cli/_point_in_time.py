@@ -29,7 +29,11 @@ def rewind(
     timers: Sequence[str],
     takes_over: bool,
 ) -> tuple[dict[str, Any], list[str], str]:
-    """Fill a data directory; return the facts, lines about its tasks and timers, and its format."""
+    """Restore the state of `source` at `until` into the directory `data_dir`.
+
+    Return the facts for `--json`, lines of text about the pending tasks and timers, and the data's
+    format.
+    """
     path = data.path if (data := source.data()).is_local else None
     if path and data_dir.resolve().is_relative_to(path.resolve()):
         raise ConfigError(f"--target: expected a directory outside {path}")

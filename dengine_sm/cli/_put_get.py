@@ -129,7 +129,7 @@ def scan(prefix: bytes, limit: int, ask: Ask, as_json: bool) -> None:
 
     With PREFIX, only keys that begin with it. All are read at one point in time.
     """
-    # One more than asked, to know whether there is more.
+    # Read one entry more than the limit, to know whether there are more.
     entries = ask(lambda client: client.scan(prefix, limit=limit + 1)).entries
     facts = [json_fields(key=key, value=value) for key, value in entries[:limit]]
     print_result(as_json, facts, entries[:limit])

@@ -19,7 +19,10 @@ from dengine_sm.log._local_metadata import readable
 def verify_replay(
     target: Target, source: MachineSource, since: Moment | None, as_json: bool
 ) -> None:
-    """Print the result, and exit with its code unless commands were compared and all agree."""
+    """Replay the target's log with the code in `source`, and print how the answers compare.
+
+    Exit with an error code unless some answers were compared, and all of them agree.
+    """
     if (data := target.data()).kind not in (Kind.DIRECTORY, Kind.LOG):
         raise ConfigError(
             f"--replay: {data} is {data.kind.value}, which has no recorded answers; expected the "
@@ -48,7 +51,8 @@ def verify_replay(
     if found.without_value:
         text += f"; {found.without_value} return no answer"
     text += f"\n{problem or 'they are the same as the recorded ones'}"
-    print_result(as_json, facts, problem if found.failure else text)  # the counts end before it
+    # After a failure, the counts are left out, because they end before the failed command.
+    print_result(as_json, facts, problem if found.failure else text)
     if code:
         raise click.exceptions.Exit(code)
 

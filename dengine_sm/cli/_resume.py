@@ -21,7 +21,7 @@ class _Progress:
     target: str
     head_bytes: int
     head_sha256: str
-    """Of the beginning only, so that the file may grow."""
+    """The SHA-256 of only the file's first `head_bytes`, so that the file may grow."""
     lines: int
     sent: int
     refused: int

@@ -1,6 +1,7 @@
-"""`run`: a node with its server, until it is told to stop.
+"""The commands `run`, `recover` and `record`.
 
-`recover`: when it does not start. `record`: what it did, for tests.
+`run` runs a node with its server until it is told to stop. `recover` repairs a data directory whose
+node does not start. `record` saves the calls in a node's log for tests.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ from dengine_sm.node._role import Role
 
 _FAREWELL_S = 0.1
 _SWITCH_S = 0.0001
-"""After this time, a thread that scans yields to the event loop."""
+"""The interpreter's switch interval, short so that a scanning thread yields to the event loop."""
 
 
 _FLAGS = {
@@ -166,14 +167,15 @@ def run(
     and authentication, or [server] allow_insecure.
     """
     set_up_logging(log_level, log_format)
-    if target.kind is not Kind.CONFIG:  # the options below may complete a configuration
+    # A configuration is checked later, since the options below may complete it.
+    if target.kind is not Kind.CONFIG:
         listen = {Kind.SERVERS: "to serve there, use: dengine-sm run --listen {0}"}
         Target(target.location).require(Kind.DIRECTORY, Kind.LOG, advice=listen)
     server["advertise"] = next(iter(inputs.items(advertise_client_urls or "")), None)
     overrides = {f"server.{field}": value for field, value in server.items()}
     overrides |= {"node.name": name, "backup.target": backup}
     note_flags({key: flag for key, flag in _FLAGS.items() if overrides[key] is not None})
-    if any(server[field] is not None for field in _TLS_FLAGS):  # errors name them together
+    if any(server[field] is not None for field in _TLS_FLAGS):  # errors name all TLS flags together
         note_flags(_TLS_FLAGS)
     config = target.config(overrides)
     if client_cert_auth and not config.server.tls_client_ca:
@@ -193,13 +195,14 @@ async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None
     try:
         await node.start()
     except Exception as exc:
-        if failed_command(exc) and not isinstance(exc, PluginError):  # that has its own exit code
+        # A `PluginError` is raised as it is, because it has its own exit code.
+        if failed_command(exc) and not isinstance(exc, PluginError):
             raise _stopped_itself(node, exc) from exc
         raise
     async with node, _server(node) as address:
         gc.freeze()  # modules and classes stay: collections need not look at them again
         serving = asyncio.create_task(_until_told(node))
-        await asyncio.sleep(0)  # it handles signals from here on
+        await asyncio.sleep(0)  # let `_until_told` install its signal handlers before `ready`
         _announce(node, address, as_json)
         notify("READY=1")
         try:
@@ -243,10 +246,11 @@ async def _server(node: Node) -> AsyncIterator[str | None]:
 
     async with configured_server(node) as server:
         data_dir, has_tls = Path(node.config.node.data_dir), bool(node.config.server.tls_cert)
-        with noting_address(data_dir, server.address, has_tls):  # `advertise` may be another node
+        # Record the listening address, because the advertised address may lead to another node.
+        with noting_address(data_dir, server.address, has_tls):
             yield server.address
-        # The node has stopped. Calls that are on their way are told so; a connection that closes
-        # would leave their clients in doubt.
+        # The node has stopped. Keep serving for a moment, so that calls on their way get a clear
+        # refusal. A closed connection would leave their outcome unknown to the clients.
         await asyncio.sleep(_FAREWELL_S)
 
 

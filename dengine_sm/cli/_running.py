@@ -15,7 +15,10 @@ from dengine_sm.files import DirectoryLock
 from dengine_sm.rpc import _unix
 
 _ADDRESS = ".address"
-"""Nodes ignore names with a dot in their directory."""
+"""The file in a data directory that holds the address of the server of `dengine-sm run`.
+
+Its name begins with a dot, because nodes ignore such files in their directory.
+"""
 _ANY_INTERFACE = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - nothing binds here
 
 
@@ -40,7 +43,8 @@ def address_in(data_dir: Path) -> str | None:
         return hosted
     with suppress(OSError, ValueError, TypeError):
         address, host, pid = json.loads((data_dir / _ADDRESS).read_text())
-        # A killed node leaves the file, and in a container the address means another server.
+        # Trust the file only if its process holds the lock on this host. A killed node leaves the
+        # file behind, and inside a container the address would lead to another server.
         is_its_lock = (data_dir / "LOCK").read_text().strip() == str(pid)
         if host == socket.gethostname() and is_its_lock and is_in_use(data_dir):
             return str(address)
@@ -48,8 +52,8 @@ def address_in(data_dir: Path) -> str | None:
 
 
 def hosted_address(data_dir: Path) -> str | None:
-    """Return the address of the process that hosts a directory for `connect`, if one does."""
-    with suppress(OSError):  # a killed host leaves its socket
+    """Return the socket address of a directory's primary worker, or None if it has none."""
+    with suppress(OSError):  # a killed primary worker leaves its socket
         _unix.connect(str(socket_of(data_dir))).close()
         return f"unix:{socket_of(data_dir)}"
     return None

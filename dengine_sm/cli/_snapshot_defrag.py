@@ -1,4 +1,4 @@
-"""`snapshot` and `defrag`: the upkeep of a node's storage."""
+"""`snapshot` and `defrag`: the maintenance of a node's storage."""
 
 from __future__ import annotations
 

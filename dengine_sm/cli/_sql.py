@@ -30,12 +30,12 @@ _DECLARED = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 
 @attrs.frozen
 class Written:
-    """What an export has."""
+    """A summary of what `export` has written."""
 
     tables: dict[str, int] = attrs.field(factory=dict)
-    """The number of rows of each."""
+    """The number of rows of each table, by the table's name."""
     notes: list[str] = attrs.field(factory=list)
-    """What differs from the usual names and types."""
+    """Notes for the user on renamed tables and columns, and on values of unusual types."""
 
 
 def write_database(
@@ -62,7 +62,7 @@ def write_database(
                 _write(
                     database, file, [tabular.Flat(_ABOUT, columns, [facts], 1), *tables], written
                 )
-        except (sqlite3.Error, OverflowError) as exc:  # the latter for text of 2 GiB
+        except (sqlite3.Error, OverflowError) as exc:  # OverflowError for a text of 2 GiB
             raise StorageError(f"{shown_as}: cannot write: {exc}", path=shown_as) from exc
     del written.tables[_ABOUT]
     return written
@@ -101,9 +101,10 @@ def _write(
 def _stage(
     database: sqlite3.Connection, table: tabular.Flat, report: Callable[[int], object]
 ) -> tuple[int, list[set[type]]]:
-    """Write rows into columns without types; return their number, and the classes in each column.
+    """Write a table's rows into an untyped staging table, and note the classes of its values.
 
-    A column's type is declared when its values are known: INTEGER would round a longer number.
+    Return the number of rows, and the classes in each column. The caller declares a column's type
+    only once its values are known, because INTEGER would round a number beyond 64 bits.
     """
     width, seen, size = len(table.columns), set[tuple[type, ...]](), 0
 
@@ -141,7 +142,7 @@ def _declarations(table: tabular.Flat, classes: list[set[type]], notes: list[str
 
 
 def _distinct(names: Sequence[str], reserved: str = "\0") -> list[str]:
-    """Return names that SQLite takes and tells apart; it ignores the case of ASCII letters."""
+    """Make names valid and distinct for SQLite, which ignores the case of ASCII letters."""
 
     def folded(name: str) -> bytes:
         return name.encode().lower()

@@ -52,7 +52,7 @@ def _status(ask: Ask) -> dict[str, Any]:
         found["machine"] = _node_or_offline.with_starting_nodes(found["machine"], ask.target)
     if ask.has_read_copy:
         return _unasked(_node_or_offline.of_copy(found, ask.target.data()))
-    if ask.has_started_node:  # it has read the log only from the newest snapshot on
+    if ask.has_started_node:  # A temporary node has read the log only from the newest snapshot on.
         found["shared_log"] = (
             _node_or_offline.describe(ask.target, "")["shared_log"] | found["shared_log"]
         )
@@ -61,7 +61,7 @@ def _status(ask: Ask) -> dict[str, Any]:
 
 
 def _unasked(found: dict[str, Any]) -> dict[str, Any]:
-    """Set the readiness in a status that no node of the service has answered."""
+    """Mark a status as not ready, because it does not come from a node of the service."""
     return found | {"ready": False, "problem": "no serving node was reached on this computer"}
 
 
@@ -71,7 +71,7 @@ def _progress_line(check: dict[str, Any]) -> str:
 
 
 def _job_lines(jobs: dict[str, Any]) -> list[str]:
-    """Summarize tasks or timers, with the states that their lists show."""
+    """Summarize tasks or timers by the states that `tasks list` and `timers list` show."""
     if "states" not in jobs:  # a node of 0.3.0
         error = f", such as {jobs['error']:.200}" if "error" in jobs else ""
         return [f"{jobs['pending']} pending, {jobs['failing']} of them failing{error}"]

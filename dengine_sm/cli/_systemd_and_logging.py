@@ -18,7 +18,7 @@ LEVELS = ("debug", "info", "warning", "error")
 
 
 def set_up_logging(level: str, form: str) -> None:
-    """Log to standard error, as `text` or `json`; other libraries only from warnings on."""
+    """Log to standard error as `text` or `json`. Other libraries log only warnings and errors."""
     handler = logging.StreamHandler()
     text = "%(asctime)s %(levelname)s %(name)s: %(message)s"
     handler.setFormatter(_JsonFormatter() if form == "json" else _TextFormatter(text))
@@ -27,19 +27,19 @@ def set_up_logging(level: str, form: str) -> None:
 
 
 class _TextFormatter(logging.Formatter):
-    """One line a record, so that text of a user cannot pass for another record."""
+    """Formats each log record as one line, so that a user's text cannot pass for another record."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - of the base class
         """Return the first line of a record."""
         return inputs.printable(super().formatMessage(record))
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return that line, and a traceback indented below it."""
+        """Return a record's line, with its traceback indented below it."""
         return "\n  ".join(map(inputs.printable, super().format(record).split("\n")))
 
 
 class _JsonFormatter(logging.Formatter):
-    """One JSON object a line."""
+    """Formats each log record as one line with a JSON object."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the line of a record."""
@@ -55,7 +55,7 @@ class _JsonFormatter(logging.Formatter):
 
 
 def notify(state: str) -> None:
-    """Tell systemd a state such as `READY=1`, if it has started this as `Type=notify`."""
+    """Tell systemd a state such as `READY=1`, if this process's unit has `Type=notify`."""
     if address := os.environ.get("NOTIFY_SOCKET"):
         if address[0] == "@":  # an abstract socket
             address = "\0" + address[1:]
@@ -64,7 +64,7 @@ def notify(state: str) -> None:
 
 
 async def feed_watchdog() -> None:
-    """Tell systemd that the event loop turns, if the unit has `WatchdogSec`."""
+    """Keep telling systemd that the event loop is alive, if the unit has `WatchdogSec`."""
     if os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid()):
         while period_us := int(os.environ.get("WATCHDOG_USEC", 0)):
             notify("WATCHDOG=1")
@@ -73,14 +73,15 @@ async def feed_watchdog() -> None:
 
 @contextmanager
 def sharing_the_interpreter() -> Iterator[None]:
-    """Let other threads run while the main one is stuck in C, such as in a regular expression.
+    """Let other threads run while the main thread is stuck in C, as in a regular expression.
 
-    Such code keeps the interpreter lock, but runs signal handlers. The thread that reports a
-    hanging command needs that lock.
+    Such C code keeps the interpreter lock, but it runs signal handlers, during which threads can
+    switch. So a timer sends a signal regularly. The thread that reports a hanging command needs the
+    lock.
     """
     signal.signal(signal.SIGVTALRM, lambda *_: None)
     signal.siginterrupt(signal.SIGVTALRM, False)
-    signal.setitimer(signal.ITIMER_VIRTUAL, 0.05, 0.05)  # of CPU time
+    signal.setitimer(signal.ITIMER_VIRTUAL, 0.05, 0.05)  # every 50 ms of CPU time
     try:
         yield
     finally:

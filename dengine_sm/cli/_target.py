@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 ARGUMENT = "the argument"
-"""Among the earlier spellings of `--target`, this stands for a positional argument."""
+"""Stands for a positional argument in the `earlier` spellings that `target_option` takes."""
 
 _RESTORE = "restore it first: dengine-sm restore {0} --target DIRECTORY"
 _ADVICE = {
@@ -33,7 +33,7 @@ _ADVICE = {
     Kind.ARCHIVE: _RESTORE,
     Kind.SERVERS: "back it up first: dengine-sm backup FILE --target {0}",
 }
-"""What to do with a kind of location that a command does not take."""
+"""The advice in the error for each kind of location that a command does not take."""
 _IN_CONFIG = {Kind.LOG: "a shared log", Kind.DIRECTORY: Kind.DIRECTORY.value}
 
 json_option = click.option(
@@ -47,13 +47,16 @@ def machine_option(help_text: str, *, required: bool = False) -> Callable[[Funct
 
 
 def config_option(help_text: str = "") -> Callable[[Function], Function]:
-    """Add `--config`, for `target_option`. Without a text it is hidden, since --target takes it."""
+    """Add `--config`, whose value `target_option` puts into the `Target`.
+
+    Without a help text the option is hidden, since `--target` accepts a configuration file too.
+    """
     file = InputFile(dir_okay=False)
     return click.option("--config", "config_file", type=file, help=help_text, hidden=not help_text)
 
 
 def backend_option(help_text: str = "") -> Callable[[Function], Function]:
-    """Add `--backend`, for `target_option`; without a text it is hidden."""
+    """Add `--backend`, which `target_option` puts into the `Target`; hidden without a help text."""
     return click.option("--backend", metavar="NAME", help=help_text, hidden=not help_text)
 
 
@@ -62,14 +65,17 @@ _KEYS = {Kind.DIRECTORY: "node.data_dir", Kind.LOG: "log.url"}
 
 
 class Use(Enum):
-    """What a command does with the data. That decides how it is served where no node runs."""
+    """What a CLI command does with the data, which decides how it is served if no node runs."""
 
     READ = auto()
-    """By a temporary node on a copy."""
+    """The command only reads. If no node runs, a temporary node serves it on a copy."""
     WRITE = auto()
-    """By a temporary node in the directory itself."""
+    """The command writes. If no node runs, a temporary node serves it in the directory itself."""
     FOLLOW = auto()
-    """Not at all: it runs until it is stopped, and would keep the service out of its directory."""
+    """The command runs until it is stopped, so it refuses a directory without a running node.
+
+    A temporary node would keep the service out of its directory for all that time.
+    """
 
 
 @attrs.frozen
@@ -77,15 +83,15 @@ class Target:
     """The data that a command line names, and the settings of its node."""
 
     location: Location
-    """A configuration without a path stands for the defaults and the environment."""
+    """Where the data is. A configuration without a path stands for defaults and environment."""
     config_file: Path | None = None
     backend: str | None = None
     spelling: str = "--target"
-    """How it was given; empty for the default."""
+    """The flag or argument by which the target was given; empty for the default target."""
 
     @classmethod
     def of(cls, text: str, *, was_path: bool = True) -> Target:
-        """Parse an argument; `-` or a pipe is a backup file."""
+        """Parse a command-line argument as a target; `-` or a pipe stands for a backup file."""
         if is_piped(text):
             file = InputFile().convert(text, None, click.get_current_context())
             return cls(Location(Kind.ARCHIVE, str(file)))
@@ -94,16 +100,16 @@ class Target:
 
     @property
     def kind(self) -> Kind:
-        """The kind of its location."""
+        """The kind of the target's location."""
         return self.location.kind
 
     def require(self, *kinds: Kind, advice: Mapping[Kind, str] = {}) -> Target:
-        """Refuse any other kind of location by name, and say which command to use.
+        """Return this target if it is of one of `kinds`; otherwise raise an error with advice.
 
         A configuration counts as the directory or the log that it names.
 
         Args:
-            kinds: those that the command takes.
+            kinds: the kinds of location that the command takes.
             advice: replaces the usual advice for a kind; `{0}` stands for the location.
         """
         if (kind := self.data().kind) in kinds:
@@ -141,7 +147,11 @@ class Target:
         return with_installed_names(located(config))
 
     def config_of_data(self) -> NodeConfig:
-        """Do the same for a tool. No variable takes it from a directory's own log to another."""
+        """Return `config()` for a command that works on the data that the target names.
+
+        If the target is a directory with its own log, an environment variable that names another
+        log is ignored.
+        """
         from dengine_sm.config import LogSection
 
         config = self.config()
@@ -167,15 +177,16 @@ def target_option(
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add `--target`; the command gets the argument `target`, a `Target`.
 
-    It includes `config_option` and `backend_option`, if the command has them.
+    The `Target` also gets the values of `config_option` and `backend_option`, if the command has
+    these options.
 
     Args:
-        help_text: of `--target`.
-        earlier: its spellings in earlier releases, which the help leaves out.
-        default: a location; without one, the default configuration.
-        has_variable: whether `DENGINE_SM_TARGET` stands in for it.
-        is_required: whether it must be given, in any spelling.
-        may_override: whether an earlier spelling may be given beside it, and wins.
+        help_text: the help of `--target`.
+        earlier: the spellings of `--target` in earlier releases, which the help leaves out.
+        default: the default location; None stands for the default configuration.
+        has_variable: whether `DENGINE_SM_TARGET` can stand in for `--target`.
+        is_required: whether the target must be given, in any spelling.
+        may_override: whether an earlier spelling may be given beside `--target`, and then wins.
     """
     names = {spelling: f"earlier_{number}" for number, spelling in enumerate(earlier)}
 
@@ -219,7 +230,7 @@ def _chosen(
     backend: str | None,
     may_override: bool,
 ) -> Target:
-    """Return the target of a command line; any spelling there wins over the variable."""
+    """Return the target that the command line names, or else the one in `DENGINE_SM_TARGET`."""
     source = click.get_current_context().get_parameter_source("target")
     is_typed = source is ParameterSource.COMMANDLINE
     given = {spelling: one for spelling, one in earlier.items() if one is not None}

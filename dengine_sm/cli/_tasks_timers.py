@@ -70,7 +70,7 @@ def _call(job: dict[str, Any]) -> str:
 
 
 def _tell_what_is_left(kind: str, action: str, states: Counter[str]) -> None:
-    """Say that `--failed` has found nothing, or has left out jobs that have failed too."""
+    """Note if `--failed` has found nothing, or has left out failing or quarantined jobs."""
     notes = [] if states["failed"] else [f"no {kind} are in the state failed"]
     for state, meaning in _NOT_FAILED.items():
         if states[state]:
@@ -108,7 +108,7 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
             facts.extend({"id": id, "result": done} for id in named)
 
         async def change_failed(client: Client) -> None:
-            # All are listed first, so one that fails again is not retried again.
+            # List all jobs first, so that a job that fails again is not retried a second time.
             named, listed = [], await _read(client, kind)
             for one in listed:
                 if action == "retry" and (reason := one.get("cannot_retry")):

@@ -1,4 +1,4 @@
-"""Escapes what a command prints to a terminal: any value, error or warning may be a machine's.
+"""Escapes what a command prints to a terminal, since any text may come from a state machine.
 
 That includes what a machine prints itself, but not line breaks and tabs. Tables, error messages and
 the log of `run` are escaped in a pipe too. A log record takes one line. Its traceback is indented,
@@ -18,7 +18,10 @@ from dengine_sm._base import inputs
 
 
 class _Escaping(io.BufferedIOBase):
-    """Passes on text, line breaks and tabs. It denies being a terminal, so nothing adds colors."""
+    """A stream that writes to a terminal, and escapes control characters but newlines and tabs.
+
+    It denies being a terminal, so that no library adds colors.
+    """
 
     def __init__(self, terminal: TextIO, encoding: str) -> None:
         self.terminal = terminal
@@ -58,5 +61,5 @@ def escape_terminals() -> None:
         sys.stdout = escaping(sys.stdout)
     if sys.stderr and sys.stderr.isatty():
         sys.stderr = escaping(sys.stderr)
-        if sys.excepthook is sys.__excepthook__:  # it has colors since Python 3.13
+        if sys.excepthook is sys.__excepthook__:  # the default hook has colors since Python 3.13
             sys.excepthook = traceback.print_exception

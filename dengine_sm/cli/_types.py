@@ -22,7 +22,11 @@ from dengine_sm.files import storage_errors, sync_path
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")
 _STDOUT = ("-", "/dev/stdout", "/dev/fd/1")
 _TYPED, _FLAGS = "dengine_sm.typed", "dengine_sm.flags"
-"""Key in `Context.meta` of what the user typed, by the temporary file that stands in for it."""
+"""The keys in `Context.meta` of two tables from which `as_typed` rewords messages.
+
+`_TYPED` maps each temporary file to the name that the user typed for the pipe. `_FLAGS` maps each
+key of the configuration to the flag that has set it.
+"""
 
 
 class LocationText(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generic in newer versions
@@ -92,7 +96,10 @@ class OutputFile(UserPath):
 
 @contextmanager
 def _sending(file: Path, name: str) -> Iterator[None]:
-    """Open a stream, and copy the file to it at the end; messages stay out of that stream."""
+    """Open the pipe or stdout that `name` names, and copy `file` to it when the block ends.
+
+    If that is stdout, the command's own messages go to stderr meanwhile.
+    """
     with ExitStack() as stack:
         if name in _STDOUT:
             stream = sys.stdout.buffer
@@ -102,7 +109,7 @@ def _sending(file: Path, name: str) -> Iterator[None]:
                 stream = stack.enter_context(open(name, "wb"))
         try:
             yield
-        finally:  # also for a report of failed checks
+        finally:  # send the file after an error too: it may report failed checks
             if file.exists():
                 with storage_errors(Path(name), "write"), file.open("rb") as source, stack:
                     shutil.copyfileobj(source, stream)
@@ -114,13 +121,13 @@ def replacing(file: Path) -> Iterator[Path]:
     """Yield a temporary path, whose file atomically replaces an `OutputFile` after the block."""
     if "stdout" in click.get_current_context().meta and os.isatty(1):
         raise click.UsageError("standard output is a terminal; expected a pipe or a file")
-    target = file.resolve()  # a link stays one
+    target = file.resolve()  # replace a symbolic link's target, not the link
     with storage_errors(file, "write"):
         directory = TemporaryDirectory(".new", f"{file.name:.50}.", target.parent)
     with directory:
         yield (aside := Path(directory.name, "output"))
         with storage_errors(file, "write"):
-            aside.chmod(0o600)  # others may not read the data directory either
+            aside.chmod(0o600)  # as private as the data directory
             sync_path(aside)
             os.replace(aside, target)
             sync_path(target.parent)
@@ -151,12 +158,16 @@ def _temporary(typed: str, ctx: click.Context, name: str) -> Path:
 
 
 def note_flags(flags: Mapping[str, str]) -> None:
-    """Note the flags that have set keys of the configuration, by the dotted name of each key."""
+    """Record which flag has set each key of the configuration, so that errors name the flag."""
     click.get_current_context().meta.setdefault(_FLAGS, {}).update(flags)
 
 
 def as_typed(text: object) -> str:
-    """Return a path or a message with pipes for their temporary files, and flags for their keys."""
+    """Reword a path or a message in the terms that the user typed.
+
+    A temporary file becomes the name of its pipe, and a key of the configuration becomes the flag
+    that has set it.
+    """
     shown, meta = str(text), click.get_current_context().meta
     for path, typed in meta.get(_TYPED, {}).items():
         shown = shown.replace(path, typed)
@@ -187,7 +198,7 @@ class Seconds(click.FloatRange):
 
 
 class WholeSeconds(Seconds):
-    """The same, without a fraction."""
+    """A whole number of seconds, which may be written as a duration such as `1h30m`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the seconds as an integer."""
@@ -198,7 +209,7 @@ class WholeSeconds(Seconds):
 
 
 def parse_lease(text: str) -> int:
-    """Return the number of a lease, which is written as `etcdctl` does."""
+    """Parse the id of a lease, which is written in hexadecimal as by `etcdctl`."""
     if re.fullmatch("(0x)?[0-7]?[0-9a-f]{1,15}", clean := inputs.unquote(text).lower()):
         return int(clean, 16)
     raise ValueError(f"expected an ID as 'dengine-sm lease grant' prints it, observed {text!r}")

@@ -27,7 +27,7 @@ _name = click.argument("name")
 
 
 def _change(ask: Ask, change: Callable[[Users], Users]) -> Users:
-    """Change the users that a node and the others of its cluster know."""
+    """Apply `change` to the users of the target's cluster, and return the changed users."""
     from dengine_sm.users import ROOT, change_users
 
     def checked(users: Users) -> Users:

@@ -1,4 +1,4 @@
-"""`watch`, `lock`, `elect` and `lease`: one of many processes does a job, and others hear of it."""
+"""`watch`, `lock`, `elect` and `lease`: the commands that coordinate processes."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from dengine_sm.client.coordination import Lock
 
 _TERMINATE_S = 5.0
-"""For a command to end by itself."""
+"""The time that the command under `lock` gets to end after a signal, before the next signal."""
 _PAUSE_S = 0.05
-"""Between looks at whether it has ended."""
+"""The pause between checks of whether the command under `lock` has ended."""
 _TTL = WholeSeconds(2, 9_000_000_000)
 
 
@@ -141,13 +141,16 @@ def elect(name: str, value: bytes, listen: bool, ttl: int, ask: Ask, as_json: bo
 
 
 def _until_signal(ask: Ask, work: Callable[[Client], Any]) -> int:
-    """Release locks at every signal that asks the process to end, as at Ctrl-C."""
+    """Run `work` with a client, and treat SIGTERM, SIGHUP and SIGQUIT like Ctrl-C.
+
+    Each of these signals cancels the work, which thus releases its locks.
+    """
 
     async def cancellable(client: Client) -> Any:
         task = asyncio.current_task()
         assert task is not None
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
-            if signal.getsignal(number) != signal.SIG_IGN:  # as by `nohup`
+            if signal.getsignal(number) != signal.SIG_IGN:  # `nohup` has set it to be ignored
                 asyncio.get_running_loop().add_signal_handler(number, task.cancel, number.name)
         return await work(client)
 
@@ -159,7 +162,7 @@ def _until_signal(ask: Ask, work: Callable[[Client], Any]) -> int:
 
 
 async def _hold(held: Lock, as_json: bool) -> int:
-    """Print the key, and wait until the lock is lost."""
+    """Print the key of a held lock, wait until the lock is lost, and then raise."""
     print_result(as_json, json_fields(key=held.key) | {"token": held.token}, held.key)
     await held.wait_lost()
     raise _lost()
@@ -195,7 +198,7 @@ async def _run(command: tuple[str, ...], held: Lock) -> int:
 
 def _start(command: tuple[str, ...], token: int) -> subprocess.Popen[bytes]:
     """Start a command, which Linux terminates if this process is killed."""
-    adopt_orphans()  # so that they can be found
+    adopt_orphans()  # so that `_end_children` finds the command's orphans
     try:
         return subprocess.Popen(  # noqa: S603  # the user's own command
             command,
@@ -208,7 +211,7 @@ def _start(command: tuple[str, ...], token: int) -> subprocess.Popen[bytes]:
 
 
 def _reap_until(process: subprocess.Popen[bytes]) -> int:
-    """Wait for a command, and meanwhile for its orphans; return its exit code."""
+    """Wait for a command and return its exit code; reap its orphaned descendants meanwhile."""
     while True:
         process_id, status = os.wait()
         if process_id == process.pid:
@@ -219,7 +222,7 @@ def _reap_until(process: subprocess.Popen[bytes]) -> int:
 async def _end_children() -> None:
     """Terminate the command with all that it has started, and kill what keeps running.
 
-    A process group of its own would be simpler to end, but would lose the terminal.
+    A separate process group would be simpler to end, but the command would lose the terminal.
     """
     from dengine_sm._base.processes import Descendants
 
