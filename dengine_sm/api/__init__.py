@@ -15,9 +15,10 @@ _PART = 1000
 
 
 def read_descriptors(package: str, name: str) -> tuple[DescriptorPool, list[str]]:
-    """Read a file of descriptors that `make proto` made of messages which others define, too.
+    """Read a file of protobuf descriptors that `make proto` made, such as those of etcd's API.
 
-    They get a pool of their own: a program may also load the copies of another library.
+    The descriptors get a pool of their own, because a program may also load another library that
+    defines the same messages.
 
     Returns:
         The pool, and the names of the `.proto` files.
@@ -32,12 +33,14 @@ def read_descriptors(package: str, name: str) -> tuple[DescriptorPool, list[str]
 def encode_long(response: Any, entries: list[T], part_of: Callable[[list[T]], Any]) -> bytes:
     """Encode a message with many entries; the list is empty afterwards.
 
-    In parts, because protobuf holds the interpreter lock, and so does freeing all entries at once.
+    The entries are encoded and freed in parts, so that other threads can run in between. Protobuf
+    holds the interpreter lock while it encodes, and so does freeing all entries at once.
 
     Args:
-        response: the message without them.
-        entries: held by nobody else.
-        part_of: returns a message that has only some entries.
+        response: the message without the entries.
+        entries: the entries. The caller must keep no other reference to them, or they are not freed
+            in parts.
+        part_of: returns a message that has only the given entries.
     """
     parts = []
     while entries:
