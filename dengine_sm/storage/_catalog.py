@@ -2,18 +2,20 @@
 
 A row's checksum cannot tell that the row was lost. So all keys are stored a second time, in pages
 that cover the key space without a gap. A read that finds no row, and every scan, is compared with
-them. To rewrite a page for each new key is slow, so new keys go to a journal, which is also kept in
-memory. A page is written when it has many new keys, when they are the journal's oldest, or when it
-loses a key, so that scans never step over deleted keys. Format 2, in rows that machines do not see:
+the pages. Rewriting a page for each new key would be slow, so new keys go to a journal, which is
+also kept in memory. A page is written when it has many new keys, when its new keys are the
+journal's oldest, or when it loses a key, so that scans never step over deleted keys. The pages and
+the journal together are the catalog. Format 2 stores it in these rows, which machines do not see:
 
     00 00 00 high       the page of the keys before `high`: its lower bound and its keys, packed
     00 00 02            the last page
     00 00 03            [first, end], the journal's numbers; written last when a catalog is built
     00 00 03 number     [names of pages, packed keys for each]; no keys: the page was written
 
-Each ends with a checksum that differs from that of other rows, so a release without a catalog takes
-the state for damaged, and rebuilds it. Format 1 is marked by the row 00 00 01. A release that
-misses its own mark checks all rows, deletes any other catalog in one write, and builds its own.
+Each of these rows ends with a checksum that is computed differently from those of other rows, so a
+release without a catalog takes the state for damaged, and rebuilds it. Format 1 is marked by the
+row 00 00 01. A release that does not find the row which marks its own format checks all rows,
+deletes any other catalog in one write, and builds its own.
 
 The journal takes about 4 MiB of memory at most, and up to 64 MiB of pages are cached. Random
 inserts slow down when the keys outgrow that cache, at about three million keys of 16 bytes.
@@ -42,12 +44,16 @@ from dengine_sm.storage._pages import (
 from dengine_sm.storage.engine import Engine, Reader, View
 
 OTHER_ROWS = b"\0\1"
-"""The rows of machines begin here."""
+"""The first key after the catalog's rows. All rows of a state machine have this key or a later one.
+"""
 
 _ADDED_BYTES = 1024
-"""Most keys that a page lacks."""
+"""The most bytes of keys that the journal holds for one page; with more, the page is rewritten."""
 _JOURNALED_PAGES = 2048
-"""A write to more pages skips the journal, or a later, small write would have to write them all."""
+"""A write that adds keys to more pages than this rewrites those pages, and skips the journal.
+
+Otherwise a later, small write would have to rewrite them all.
+"""
 _BUILT_ROWS = 1 << 16
 
 _Find: TypeAlias = Callable[[bytes], Page]
@@ -68,7 +74,10 @@ def has_catalog(rows: Reader) -> bool:
 
 
 def build_catalog(engine: Engine) -> None:
-    """List the keys of rows that are known to be whole; may be interrupted and repeated."""
+    """Build the catalog of an engine whose rows were just checked and found complete.
+
+    The call may be interrupted and repeated.
+    """
     with closing(engine.view()) as view:
         if others := [key for key, _ in view.scan(PAGES, OTHER_ROWS)]:
             engine.write(dict.fromkeys(others))
@@ -86,7 +95,7 @@ def build_catalog(engine: Engine) -> None:
 
 
 class _CatalogView:
-    """Compares what a view of the engine returns with the catalog in it."""
+    """Wraps an engine's view, and raises `CorruptionError` if its rows and its catalog disagree."""
 
     _page = Page(b"", b"", b"", b"")
     _listed: tuple[Page | None, list[bytes]] = (None, [])
@@ -131,33 +140,41 @@ class _CatalogView:
 
 
 def catalog_follower(engine: Engine) -> Callable[[View], View]:
-    """Return what wraps the views of a shared reader; they read the journal when they need it."""
+    """Return a function that wraps a view of a shared reader in the catalog's checks.
+
+    Another process may write the engine, so a wrapped view reads the journal when it needs it.
+    """
     return partial(_CatalogView, _longest_bound(engine), FollowedJournal())
 
 
 class Cataloged:
-    """The reads and writes of an open engine that has a catalog."""
+    """Wraps an open engine: checks reads against its catalog, and updates that with each write."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._longest_bound = _longest_bound(engine)
         self._journal = Journal(engine)
         self._version = self._journal.latest
-        """What the engine is known to have."""
+        """The newest version of the journal that the engine is known to have stored."""
         self._is_in_doubt = False
-        """A write is under way, or has failed: the engine may or may not have it."""
+        """Whether a write is under way or has failed, so the engine may or may not have it."""
         self._cache = PageCache()
         self._absent: dict[bytes, bytes] = {}
-        """The pages of the keys that `get_many` missed last, which the next write usually adds."""
+        """The page name of each key that the latest `get_many` did not find.
+
+        The next write usually adds these keys, and then need not look up their pages again.
+        """
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when the catalog agrees that it is absent."""
         value = self._engine.get(key)
         if value is None:
-            # The journal first: a key that moves to its page is cached before it leaves there.
+            # The journal is read before the cache. The writing thread caches a rewritten page
+            # before it drops that page's keys from the journal, so this order misses no key.
             added, page = self._version.added, self._cache.get(key)
             if page is None or page.lists(key, added_to(page.name, added)):
-                with closing(self.view()) as view:  # a write may have come between
+                # A view decides, because a write may have added the key since the `get` above.
+                with closing(self.view()) as view:
                     return view.get(key)
         return value
 
@@ -176,7 +193,9 @@ class Cataloged:
 
     def view(self) -> _CatalogView:
         """Pin the present state."""
-        version = self._version  # before the view, which may then show later versions only
+        # The version is read before the view is opened, because `added_in` can only search forward
+        # from it to the version that the view shows.
+        version = self._version
         view = self._engine.view()
         try:
             return _CatalogView(self._longest_bound, version.added_in(view), view)
@@ -197,12 +216,13 @@ class Cataloged:
                     due.append(new[name][0])
 
             def take_keys(page: Page) -> list[bytes]:
-                """Return the keys that a page gets, which leave the journal."""
+                """Return the new list of a page's keys, and take its keys out of the journal."""
                 name, earlier = page.name, added_to(page.name, added)
                 keys = page.keys(earlier + journaled.pop(name, b""))
                 if earlier:
                     journaled[name] = b""
-                stored[name] = None  # unless a new page has this name
+                # This deletes the old page's row, unless a new page gets the same name.
+                stored[name] = None
                 if name in deleted:
                     return [*filterfalse({*deleted[name]}.__contains__, keys)]
                 return keys
@@ -246,7 +266,10 @@ class Cataloged:
     def _rewrite(
         self, due: list[bytes], find: _Find, take_keys: Callable[[Page], list[bytes]]
     ) -> Iterator[list[Page]]:
-        """Yield what replaces the pages of some sorted keys; an empty page joins the next one."""
+        """Yield the new pages that replace each page which covers one of the sorted keys `due`.
+
+        A page that has become empty is merged with the next page.
+        """
         done: bytes | None = b""
         for key in due:
             if done is not None and key >= done:
@@ -258,7 +281,10 @@ class Cataloged:
 
     @contextmanager
     def _pages(self) -> Iterator[tuple[_Find, Added]]:
-        """Yield what finds the page of a key, and the journal's keys; for the writing thread."""
+        """Yield a function that returns the page of a key, and the keys in the journal.
+
+        Only the writing thread calls this. After a failed write, it first reloads the journal.
+        """
         if self._is_in_doubt:
             self._journal = Journal(self._engine)
             self._version.next = self._version = self._journal.latest

@@ -11,7 +11,10 @@ from dengine_sm.storage.engine import View
 
 
 class ClosableView:
-    """Refuses each read after `close`, which waits only for the row that is being read."""
+    """Wraps a view, and refuses every read after `close`.
+
+    `close` waits only for the row that is being read, and not for the end of a scan.
+    """
 
     def __init__(self, view: View) -> None:
         self._view: View | None = view
@@ -34,7 +37,7 @@ class ClosableView:
             yield row
 
     def close(self) -> None:
-        """Close the view; any thread may."""
+        """Close the view; any thread may call this."""
         with self._lock:
             view, self._view = self._view, None
             if view is not None:

@@ -1,4 +1,4 @@
-"""An index of deadlines: a row for each, with the time and its owner in the key."""
+"""An index of deadlines. Each deadline is a row whose key holds the time and the owner."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ class Deadlines:
         return self._prefix + due.to_bytes(8, "big") + owner
 
     def scan(self, rows: Rows, due: int = 0, owner: bytes = b"") -> Iterator[tuple[int, bytes]]:
-        """Yield times and owners in order, from the given ones on.
+        """Yield the time and the owner of each deadline in order, from `(due, owner)` on.
 
-        Begin as late as possible: engines may take long to pass over rows that were deleted.
+        Callers should begin as late as they can: engines may be slow to pass over deleted rows.
         """
         found = rows.scan(self.key(due, owner), self._stop)
         return ((int.from_bytes(key[2:10], "big"), key[10:]) for key, _ in found)

@@ -34,11 +34,18 @@ class _Process:
 
 
 _processes: dict[int, _Process] = {}
-"""By process id: a forked child inherits no POSIX locks, and may inherit a held mutex."""
+"""The open descriptors and their mutex, by process id.
+
+A forked child needs an entry of its own: it inherits no POSIX locks, and may inherit a held mutex.
+"""
 
 
 class StateFiles:
-    """One user of a state's directory; descriptors stay open until the last one is closed."""
+    """Opens the files of a state's directory, and keeps their descriptors open.
+
+    Closing a descriptor would release this process's POSIX locks on the file. So the descriptors
+    stay open until every `StateFiles` of that directory in this process is closed.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._process = _processes.setdefault(os.getpid(), _Process())
@@ -58,7 +65,7 @@ class StateFiles:
             return descriptors[file]
 
     def close(self) -> None:
-        """Stop using the directory."""
+        """Release the directory; its last user in this process closes the descriptors."""
         if self._key is None or self._process is not _processes.get(os.getpid()):
             return
         with self._process.lock:
@@ -75,7 +82,10 @@ class StateFiles:
 
 @contextmanager
 def opened(path: Path) -> Iterator[int]:
-    """Yield a read-only descriptor of a state's file; others share it, so read with `pread`."""
+    """Yield a read-only descriptor of a state's file.
+
+    Other callers share the descriptor and its offset, so read it with `pread`.
+    """
     with closing(StateFiles(path.parent)) as files:
         yield files.descriptor(path)
 

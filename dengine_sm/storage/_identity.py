@@ -17,14 +17,14 @@ IDENTITY_FILE = "STATE_ID"
 
 @attrs.frozen
 class Identity:
-    """The content of STATE_ID."""
+    """The content of the file `STATE_ID`, which names a state that is stored on a server."""
 
     id: str
     backend: str
-    """That a node created the state for; empty outside a node."""
+    """The backend for which a node created the state; empty if no node created it."""
     device: int
     inode: int
-    """Of the directory: a rename keeps both, a copy does not."""
+    """The directory's inode number. A rename keeps `device` and `inode`, but a copy does not."""
 
 
 def state_id(directory: Path) -> str:
@@ -82,7 +82,7 @@ def identity_of(directory: Path) -> Identity | None:
 
 
 def is_copy(directory: Path) -> bool:
-    """Tell whether a directory has the identity of another one."""
+    """Tell whether a directory is a copy: its `STATE_ID` was created for another directory."""
     if (identity := _read(directory)) is None:
         return False
     with storage_errors(directory, "read"):

@@ -14,16 +14,19 @@ from dengine_sm.storage.engine import Reader, View
 HEAD = b"\0\0\3"
 
 _JOURNAL_BYTES, _JOURNAL_ROWS = 4 << 20, 4096
-"""Limits of what a start reads, and of what stays in memory."""
+"""The journal's limits in bytes and rows. A start reads all of it, and it stays in memory."""
 _SHARDS = 256
 _FOLLOWED_VERSIONS = 8
 
 Added: TypeAlias = list[dict[bytes, bytes]]
-"""Packed keys by the name of their page. In shards, so that a write copies only a few."""
+"""The journal's packed keys, by the name of their page.
+
+The dict is split into shards, so that a write has to copy only the few shards that it changes.
+"""
 
 
 def added_to(name: bytes, added: Added) -> bytes:
-    """Return the packed keys that a page lacks."""
+    """Return the packed keys that the journal holds for the page with this name."""
     return added[hash(name) % _SHARDS].get(name, b"")
 
 
@@ -37,7 +40,7 @@ def _add(changes: Iterable[tuple[bytes, bytes]], added: Added) -> None:
 
 
 def _copied(added: Added, names: Collection[bytes]) -> Added:
-    """Return a copy in which the keys of some pages may be changed."""
+    """Return a copy of the journal's keys, in which the caller may change the pages `names`."""
     added = [*added]
     is_few = len(names) < _SHARDS
     for shard in {hash(name) % _SHARDS for name in names} if is_few else range(_SHARDS):
@@ -63,15 +66,25 @@ def _read(reader: Reader, name: bytes) -> tuple[Any, int]:
 
 
 class Version:
-    """What the journal holds before its row `end`; `added` never changes."""
+    """One version of the journal: the keys that its rows before the number `end` have added.
+
+    `added` never changes, so readers in any thread may use it.
+    """
 
     def __init__(self, end: int, added: Added) -> None:
         self.end, self.added = end, added
         self.next: Version | None = None
-        """Set before the engine gets the write that makes it."""
+        """The following version of the journal.
+
+        It is set before the engine stores it, so that a reader finds every version that a view
+        shows.
+        """
 
     def added_in(self, view: View) -> Added:
-        """Return the keys as of a view, which was opened after this version was in force."""
+        """Return the journal's keys as a view shows them, from this version or a later one.
+
+        The view must have been opened after the engine had stored this version.
+        """
         version: Version | None = self
         end = self.end if self.next is None else _read(view, HEAD)[0][1]
         while version is not None:
@@ -89,7 +102,10 @@ class Journal:
         self._sizes: deque[int] = deque()
         self._bytes = 0
         self._since: OrderedDict[bytes, int] = OrderedDict()
-        """The oldest row that each page lacks, in ascending order."""
+        """For each page with keys in the journal, the number of the first row that has such keys.
+
+        The numbers are in ascending order.
+        """
         added: Added = [{} for _ in range(_SHARDS)]
         for number in range(first, end):
             (names, keys), size = _read(reader, _name(number))
@@ -118,7 +134,8 @@ class Journal:
         """Make the next version, and return the rows that store it.
 
         Args:
-            changes: packed keys by the name of their page; none for a page that has got its keys.
+            changes: the new packed keys by the name of their page. Empty bytes mean that the page
+                is rewritten with its keys, which leave the journal.
         """
         number, added = self.latest.end, _copied(self.latest.added, changes)
         row = _row(_name(number), [[*changes], [*changes.values()]])
@@ -150,10 +167,13 @@ class FollowedJournal:
 
     def __init__(self) -> None:
         self._versions: list[Version] = []
-        """The newest first; several, because threads hold views of different ages."""
+        """Recent versions of the journal, newest first; threads hold views of different ages."""
 
     def added_in(self, view: View) -> Added:
-        """Return the keys as of a view; reads only the rows after a version that is known."""
+        """Return the journal's keys as a view shows them.
+
+        If an earlier version is known, only the journal's rows after that version are read.
+        """
         (first, end), _ = _read(view, HEAD)
         versions = self._versions
         for known in versions:
@@ -168,7 +188,8 @@ class FollowedJournal:
             changes += zip(*_read(view, _name(number))[0], strict=True)
         added = _copied(known.added, dict(changes))
         _add(changes, added)
-        # One assignment: neither another thread nor an interruption sees half a version.
+        # The list is replaced in one assignment, so that neither another thread nor an interruption
+        # sees half a version.
         versions = sorted([Version(end, added), *versions], key=lambda one: -one.end)
         self._versions = versions[:_FOLLOWED_VERSIONS]
         return added

@@ -22,18 +22,19 @@ from dengine_sm.storage.engine import Engine, shared_reader_method
 
 Blame: TypeAlias = Callable[[Mapping[bytes, Any]], DEngineError | None]
 AppliedIn: TypeAlias = Callable[[bytes | None], LogId]
-"""Reads the id from the row `STATE`, or raises ValueError."""
+"""A function that returns the last applied log id from the row `STATE`, or raises ValueError."""
 
 _SCRUB_POLL_S = 0.05
 
 
 class Storage:
-    """The engine of a state machine, whether it is open, and how it has failed.
+    """Holds the engine of a state machine, whether it is open, and the error of a failed write.
 
     Args:
-        directory: private to the machine.
-        engine: not open.
-        blame: returns an error if it is the rows' fault that the engine did not write them.
+        directory: the machine's private directory.
+        engine: the storage engine, which is not open yet.
+        blame: gets the rows of a failed write, and returns an error if they caused the failure, as
+            a key does that is too long for the engine.
     """
 
     def __init__(self, directory: Path, engine: Engine, blame: Blame = lambda rows: None) -> None:
@@ -44,7 +45,10 @@ class Storage:
 
     @contextmanager
     def errors(self, action: str, rows: Mapping[bytes, Any] = {}) -> Iterator[None]:
-        """Translate the engine's exceptions, given the rows that are written."""
+        """Translate the engine's exceptions in the block into this package's errors.
+
+        `rows` are the rows that the block writes; `blame` may find the cause of a failure in them.
+        """
         with engine_errors(self.directory, action):
             try:
                 yield
@@ -55,7 +59,10 @@ class Storage:
                 raise
 
     def fail(self, cause: BaseException, rows: Mapping[bytes, Any]) -> NoReturn:
-        """Refuse all chunks until the next start: the engine may or may not have the rows."""
+        """Raise the error of a failed write, and refuse all chunks until the next start.
+
+        Applying cannot go on, because the engine may or may not have stored the rows.
+        """
         self.failure = cause
         with self.errors("apply", rows):
             raise cause
@@ -72,8 +79,9 @@ class MachineOnEngine(BaseStateMachine):
     """A state machine whose whole state is the rows of an engine.
 
     Args:
-        storage: not open.
-        complete_rows, applied_in: know the rows of the subclass.
+        storage: holds the engine, which is not open yet.
+        complete_rows, applied_in: the subclass's functions that yield all rows, and that read the
+            last applied log id from the row `STATE`.
     """
 
     def __init__(
@@ -81,12 +89,17 @@ class MachineOnEngine(BaseStateMachine):
     ) -> None:
         super().__init__(storage.directory)
         self.storage_engine = engine = storage.engine
-        """As it was given; see `SupportsEngine`."""
+        """The engine without this package's wrappers; see `SupportsEngine`."""
         self._storage = storage
         self._files: StateFiles | None = None
-        """Held while the engine has locks that a closing shared reader could release."""
+        """Keeps the descriptors of the state's files open while the engine is open.
+
+        Otherwise a shared reader in this process could close them, and so release the engine's
+        locks.
+        """
         self._complete_rows, self._applied_in = complete_rows, applied_in
-        # A node finds `SupportsDestroy` by the member, so only some instances may have it.
+        # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
+        # whose engine can destroy its state gets that method.
         if (destroy := destroy_method(engine)) and not hasattr(self, "destroy_state"):
             vars(self)["destroy_state"] = lambda: self._destroy(destroy)
 
@@ -122,7 +135,7 @@ class MachineOnEngine(BaseStateMachine):
         """Release what uses the engine, before it closes."""
 
     def _read_state(self) -> None:
-        """Read what is kept at hand."""
+        """Read from the engine the bookkeeping that the machine keeps in memory."""
         raise NotImplementedError
 
     def stop(self) -> None:
@@ -154,7 +167,7 @@ class MachineOnEngine(BaseStateMachine):
         """Write all rows, in key order: equal states give identical bytes (SNAP-3)."""
         self.last_applied()
         with self._storage.errors("read"):
-            # Before any await, after which the next chunk is applied.
+            # The view is opened before the first await, because the node may then apply a chunk.
             view = self._storage.store.view()
 
         def blocks() -> Iterator[bytes]:
@@ -164,10 +177,12 @@ class MachineOnEngine(BaseStateMachine):
                         raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
                     yield encode(block)
 
-        # Stopping waits for the view, perhaps on the event loop: the thread has to close it.
+        # `stop` waits until the view is closed, and may block the event loop meanwhile. So the
+        # thread that writes the snapshot has to close the view.
         path = new_snapshot_dir / SNAPSHOT_FILE
         checksum = await write_blocks(path, blocks(), release=view.close)
-        # The log is purged for this snapshot, so its state has to pass the whole check first.
+        # The log will be purged up to this snapshot, so the state has to pass the whole background
+        # check first.
         if isinstance(store := self._storage.store, StoredEngine):
             while store.is_scrubbing:
                 await asyncio.sleep(_SCRUB_POLL_S)
@@ -194,6 +209,9 @@ class MachineOnEngine(BaseStateMachine):
 
 
 def damage_in(machine: object) -> CorruptionError | None:
-    """Return what the background check of any state machine has found."""
+    """Return the damage that the background check has found in a machine's rows, or None.
+
+    The argument may be any state machine; one without a storage engine has no such check.
+    """
     store = machine._storage.store if isinstance(machine, MachineOnEngine) else None
     return store.damage if isinstance(store, StoredEngine) else None

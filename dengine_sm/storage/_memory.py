@@ -18,28 +18,34 @@ from dengine_sm.storage.engine import Engine
 
 _PAGE = 1024
 _REORDER_SHARE = 4
-"""To sort in one key takes as long as to sort about this many from scratch."""
+"""Inserting one key into the sorted list takes as long as sorting about this many keys anew."""
 _STEP = 2048
-"""Rows that `write_in_steps` deletes in one go."""
+"""The number of rows that `write_in_steps` deletes in one step."""
 _ROW_BYTES = 128
-"""What a row takes beside its value, roughly: a short key, two objects, a slot of the dict."""
+"""The rough bytes that a row takes beside its value: a short key, two objects, and a dict slot."""
 
 
 class MemoryView:
-    """A pinned state: what was overwritten since, and the live rows for all else."""
+    """Shows the rows of a `MemoryEngine` as they were when the view was opened.
+
+    The view keeps the old values of the keys that were written since, and reads all other keys from
+    the engine's live rows.
+    """
 
     def __init__(self, engine: MemoryEngine, rows: dict[bytes, bytes | None]) -> None:
         self._engine = engine
         self._rows = rows
         self.overwritten: dict[bytes, bytes | None] = {}
-        """Value at the time of the view of every key that was written since."""
+        """For each key that was written since the view was opened, the value that it had before."""
         self.deleted: SortedList[bytes] | None = None
         self.is_ordered = False
-        """Whether the engine has sorted in all keys that were written before the view."""
+        """Whether the engine's sorted list has all keys that were written before the view opened.
+        """
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value that the key had."""
-        # The live value is read first: the writer saves it before it changes it.
+        """Return the value that the key had when the view was opened."""
+        # The live value is read first. The writer saves an old value in `overwritten` before it
+        # changes the row, so if the live value is too new, the old one is already there.
         live = self._rows.get(key)
         return self.overwritten.get(key, live)
 
@@ -56,16 +62,16 @@ class MemoryView:
             start = keys[-1] + b"\0"
 
     def irange(self, *bounds: Any) -> Iterable[bytes]:
-        """Return the keys of a range that were deleted since."""
+        """Return the keys of a range that were deleted since the view was opened."""
         return self.deleted.irange(*bounds) if self.deleted else ()
 
     def close(self) -> None:
-        """Stop keeping what is overwritten."""
+        """Tell the engine to stop saving old values for this view."""
         self._engine.forget(self)
 
 
 class _ViewInSteps(MemoryView):
-    """A view that was opened during `write_in_steps`, and has all of that write."""
+    """A view that was opened during `write_in_steps`, and shows that write as already complete."""
 
     def __init__(
         self,
@@ -87,7 +93,9 @@ class MemoryEngine(Engine):
     skips_preflight = True
     """The node compares an engine with a dict before it starts, and this one is a dict."""
     pack = staticmethod(untracked)
-    """Keeps a row of the history as it is: what changed keys were is in memory already."""
+    """Makes a row of the key-value history without encoding it: the old values are in memory
+    anyway.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._lock = threading.RLock()
@@ -95,18 +103,25 @@ class MemoryEngine(Engine):
         self.open()
 
     def open(self) -> None:
-        """Begin empty."""
+        """Start with no rows."""
         self._rows: dict[bytes, bytes | None] = {}
         self._value_bytes = 0
         self._views: set[ref[MemoryView]] = set()
-        """Weak, because a signal handler may keep a reader from closing its view."""
+        """The open views, held weakly: a signal handler's exception may keep a reader from closing
+        one.
+        """
         self._bookkeeping: SortedList[bytes] = SortedList()
-        """The keys before `DATA`. Applying reads them, and cannot wait for `_order`."""
+        """The keys before `DATA`, always sorted.
+
+        Applying a chunk scans these keys, and cannot wait until all keys are sorted into `_order`.
+        """
         self._order: SortedList[bytes] | None = None
         self._unordered: set[bytes] | None = None
         self._in_steps: Mapping[bytes, bytes | None] | None = None
-        """The rows of `write_in_steps`, until those that it deletes are gone."""
-        # The dict's own method: a call between them costs as much as the read.
+        """The rows of a running `write_in_steps`, until it has finished its deletions; else None.
+        """
+        # `get` becomes the dict's own method, because a call of a wrapper costs as much as the
+        # read.
         self.get = self._rows.get  # type: ignore[method-assign, assignment]
 
     @property
@@ -115,7 +130,7 @@ class MemoryEngine(Engine):
         return self._value_bytes + _ROW_BYTES * len(self._rows)
 
     def close(self) -> None:
-        """Forget everything."""
+        """Drop all rows."""
         self.open()
 
     def take_rows(self, other: MemoryEngine) -> None:
@@ -130,11 +145,11 @@ class MemoryEngine(Engine):
         return self._rows.get(key)
 
     def value(self, key: bytes, start: int = 32) -> bytes | None:
-        """Return the value of a key from an offset on; by default after a key-value header."""
+        """Return a key's value from an offset on; the default skips a key-value row's header."""
         if (written := self._in_steps) is None:
             row = self._rows.get(key)
         else:
-            with self._lock:  # until the first step is complete
+            with self._lock:  # waits until the first step of `write_in_steps` is complete
                 row = written.get(key, self._rows.get(key))
         return None if row is None else row[start:]
 
@@ -170,7 +185,8 @@ class MemoryEngine(Engine):
             self._value_bytes += sum(map(len, filter(None, rows.values())))
             if self._unordered is not None:
                 self._unordered.update(rows)
-            live.update(rows)  # one step for readers in other threads; None reads as absent
+            # Readers in other threads see this update as one step, and take None for an absent key.
+            live.update(rows)
             untracked(live)  # Python 3.14 tracks every dict
             for key in absent:
                 del live[key]
@@ -189,7 +205,8 @@ class MemoryEngine(Engine):
         while step := dict.fromkeys(islice(absent, _STEP)):
             self.write(step)
             if self._order is not None:
-                with self._ordering:  # or the next scan would wait for all steps to be sorted in
+                # Each step updates the sorted keys, or the next scan would have to do it for all.
+                with self._ordering:
                     self._update_order()
         self._in_steps = None
 
@@ -205,7 +222,7 @@ class MemoryEngine(Engine):
             return view
 
     def forget(self, view: MemoryView) -> None:
-        """Drop a view."""
+        """Stop saving overwritten values for a view that is closed."""
         self._views.discard(ref(view))
 
     def unsorted_keys(self, stop: bytes | None) -> int:
@@ -219,13 +236,17 @@ class MemoryEngine(Engine):
     def page(
         self, start: bytes, stop: bytes | None, deleted: SortedList[bytes] | MemoryView
     ) -> tuple[list[bytes], bool]:
-        """Return the next keys of a range, also deleted ones, and whether they are the last."""
+        """Return the first 1,024 keys of a range in order, and whether the range ends there.
+
+        The keys of `deleted` that fall among them are added, because a view still shows those keys.
+        """
         if stop is not None and stop <= DATA:
             with self._lock:
                 keys = list(islice(self._bookkeeping.irange(start, stop, (True, False)), _PAGE))
         else:
             with self._ordering:
-                # A view has no use for later keys, and writers may add them faster than it reads.
+                # The order is updated only once for each view. A view does not show keys that were
+                # written later, and writers may add them faster than it reads.
                 view = deleted if isinstance(deleted, MemoryView) else None
                 if (order := self._order) is None or view is None or not view.is_ordered:
                     order = self._update_order()
@@ -239,7 +260,7 @@ class MemoryEngine(Engine):
         return (sorted({*keys, *gone}) if gone else keys), is_last
 
     def _update_order(self) -> SortedList[bytes]:
-        """Return in order all keys written before this call; the caller holds `_ordering`."""
+        """Bring the sorted list of keys up to date, and return it; the caller holds `_ordering`."""
         order = self._order
         if order is None or len(self._unordered or ()) > max(RUN, len(order) // _REORDER_SHARE):
             return self._build_order()
@@ -253,7 +274,7 @@ class MemoryEngine(Engine):
         return order
 
     def _build_order(self) -> SortedList[bytes]:
-        """Sort all keys while writes go on; those written meanwhile are sorted in later."""
+        """Sort all keys while writes go on; a later scan inserts the keys written meanwhile."""
         self._order = None  # if this is interrupted, the next scan begins again
         with self._lock:
             self._unordered = set()

@@ -1,6 +1,7 @@
 """Compares a storage engine with a dict, for a node's preflight check and the conformance kit.
 
-Both call the engine directly, because a machine answers from its cache of recent rows.
+The preflight check and the kit call the engine directly, because a state machine would answer from
+its cache of recent rows.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _PART = (bytes, type(None))
 
 
 class MismatchError(Exception):
-    """Ends a check. The arguments are what it looked at, what it expected, and what it observed."""
+    """Ends a check, because a result is wrong.
+
+    The three arguments say what was checked, what was expected, and what was observed.
+    """
 
 
 def expect_rows(read: str, expected: Iterable[Any], rows: Iterable[Any], view: View) -> None:
@@ -36,7 +40,7 @@ def expect_rows(read: str, expected: Iterable[Any], rows: Iterable[Any], view: V
 
 
 def _differs(expected: Any, row: Any, is_strict: bool) -> bool:
-    """Compare a row or a single value."""
+    """Tell whether a row or a value differs; with `is_strict`, other buffers than `bytes` do."""
     if isinstance(expected, tuple) and row:  # a database driver may have its own class for rows
         row = tuple(row)
     parts = row if isinstance(row, tuple) else (row,)
@@ -52,7 +56,7 @@ def _mismatch(read: str, expected: Any, row: Any, owner: object, method: str) ->
 
 
 def _shown(rows: Changes) -> str:
-    """Return the argument of a write; of a large one, its beginning and its size."""
+    """Return a write's rows as text for a message; for many rows, the first two and a count."""
     pairs = [f"{brief(key)}: {brief(value)}" for key, value in islice(rows.items(), _MOST_SHOWN)]
     if len(rows) <= _MOST_SHOWN:
         return f"{{{', '.join(pairs)}}}"
@@ -62,7 +66,7 @@ def _shown(rows: Changes) -> str:
 
 
 def brief(value: object) -> str:
-    """Return a key, a value or a row in a few characters."""
+    """Return a key, a value or a row as a short text for a message."""
     if isinstance(value, tuple):
         return f"({', '.join(map(brief, value))})"
     if isinstance(value, bytes) and len(value) > 24:
@@ -90,10 +94,12 @@ class ModelledEngine:
         self.engine = create()
         self.rows: dict[bytes, bytes] = {}
         self.written: set[bytes] = set()
-        """The keys of all writes, also of those that failed."""
+        """The keys of all writes, including the writes that failed."""
         self.note = note
         self.rows_compared = 0
-        """Rises during a read, so that a watchdog can tell a slow engine from one that hangs."""
+        """The number of rows compared so far; by it, a watchdog tells a slow engine from a hung
+        one.
+        """
         self.called: tuple[object, str] = self.engine, ""
         """The owner and the name of the method that was called last."""
         self._create, self._is_strict = create, is_strict
@@ -101,7 +107,10 @@ class ModelledEngine:
         """Maps this object and each `ModelledView` to its open engine or view, oldest first."""
 
     def method(self, owner: object, name: str, arguments: str = "") -> Any:
-        """Note a call, and return the method of the engine, a view or a shared reader for it."""
+        """Record a call that is about to be made, and return the method to call.
+
+        `owner` is the engine, a view or a shared reader.
+        """
         self.called = owner, name
         self.note(f"{type(owner).__name__}.{name}({arguments})")
         if inspect.iscoroutinefunction(method := getattr(owner, name)):
@@ -109,7 +118,7 @@ class ModelledEngine:
         return method
 
     def expect(self, read: str, expected: Iterable[Any], rows: Iterable[Any]) -> None:
-        """Compare the rows or values of a read."""
+        """Raise `MismatchError` unless a read has returned the expected rows or values."""
         for one, row in zip_longest(expected, rows):
             self.rows_compared += 1
             if _differs(one, row, self._is_strict):
@@ -121,7 +130,7 @@ class ModelledEngine:
         self._unclosed[self] = self.engine
 
     def release(self, model: object) -> None:
-        """Close the engine or view of a model, unless it is closed."""
+        """Close the engine of this object, or the view of a `ModelledView`, if it is still open."""
         if model in self._unclosed:
             self.method(self._unclosed.pop(model), "close")()
 
@@ -147,7 +156,7 @@ class ModelledEngine:
         deleted = [key for key, value in rows.items() if value is None]
         self.written.update(rows)
         self.method(self.engine, "write", _shown(rows))(given := dict(rows))
-        if self._is_strict and given != rows:  # a machine goes on to use them
+        if self._is_strict and given != rows:  # a state machine uses the rows after the write
             observed = f"changed{defined_at(*self.called)}"
             raise MismatchError("the argument of Engine.write()", "unchanged", observed)
         self.rows.update(rows)  # type: ignore[arg-type]  # None is removed below
@@ -170,12 +179,12 @@ class ModelledEngine:
         return view
 
     def get(self, keys: Sequence[bytes]) -> None:
-        """Compare single rows."""
+        """Read keys with the engine's `get`, and compare the values with the expected ones."""
         values = (self.method(self.engine, "get", brief(key))(key) for key in keys)
         self.expect("a value of Engine.get()", map(self.rows.get, keys), values)
 
     def get_many(self, keys: Sequence[bytes]) -> None:
-        """Compare rows that are read together."""
+        """Read keys with the engine's `get_many`, and compare the values with the expected ones."""
         is_few = len(keys) <= _MOST_SHOWN
         shown = f"[{', '.join(map(brief, keys))}]" if is_few else f"{len(keys)} keys"
         values = self.method(self.engine, "get_many", shown)([*keys])
@@ -206,7 +215,9 @@ class ModelledView:
         return self
 
     def __exit__(self, error_type: object, *_: object) -> None:
-        if error_type is None:  # otherwise `abandon` closes it, and the failed call stays the last
+        # After an error, `abandon` closes the view, so that the failed call stays the last one
+        # recorded.
+        if error_type is None:
             self.close()
 
     def between(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]]:
@@ -215,12 +226,15 @@ class ModelledView:
         return [(key, self._rows[key]) for key in self._keys[bisect_left(self._keys, start) : end]]
 
     def scan(self, start: bytes = b"", stop: bytes | None = None) -> None:
-        """Compare a range."""
+        """Scan a range of the view, and compare the rows with the expected ones."""
         rows = self._engine.method(self.view, "scan", f"{brief(start)}, {brief(stop)}")(start, stop)
         self._engine.expect("a row of View.scan()", self.between(start, stop), rows)
 
     def begin_scan(self) -> Callable[[int | None], None]:
-        """Begin to scan all rows; return a function that compares the next ones, or the rest."""
+        """Begin to scan all rows, and return a function that continues the scan.
+
+        The function compares the given number of further rows, or all remaining rows for None.
+        """
         expected = iter(self.between(b"", None))
         rows = iter(self._engine.method(self.view, "scan", "b'', None")(b"", None))
         read = "a row of a continued scan"
@@ -229,7 +243,7 @@ class ModelledView:
         )
 
     def get(self, keys: Sequence[bytes]) -> None:
-        """Compare single rows."""
+        """Read keys with the view's `get`, and compare the values with the expected ones."""
         values = (self._engine.method(self.view, "get", brief(key))(key) for key in keys)
         self._engine.expect("a value of View.get()", map(self._rows.get, keys), values)
 

@@ -14,13 +14,22 @@ class SupportsSealing(Protocol):
 
 
 class SupportsLateCheck(Protocol):
-    """A sealing engine that raises on a damaged page, and never crashes; see `has_checksums`."""
+    """An engine with `SupportsSealing` that raises on a damaged page, and never crashes.
+
+    After a kill, such an engine can be checked in the background; see `Engine.has_checksums`.
+    """
 
     def is_as_written(self) -> bool:
-        """Tell in constant time that nothing else has changed the files; the engine is not open."""
+        """Tell in constant time whether nothing but the engine has changed its files.
+
+        The node calls this before `open`.
+        """
 
     def check_pages(self, is_closing: Callable[[], bool]) -> None:
-        """Do what `open` has omitted, in a thread beside the writes; return early if asked to."""
+        """Run the checks that `open` has omitted, in a thread beside the writes.
+
+        Return early once `is_closing()` is true.
+        """
 
 
 class SupportsLockFiles(Protocol):

@@ -49,29 +49,42 @@ class Overlay(Patched):
     """Collects changes, and rolls them back to a savepoint."""
 
     is_replaying = False
-    """Its user runs the calls in an earlier release's log, which must give what they gave then."""
+    """Whether the changes come from replaying the calls in an earlier release's log.
+
+    Such calls must give the same results as they gave in that release.
+    """
 
     def __init__(self, rows: Rows) -> None:
         self.reset(rows)
 
     def reset(self, rows: Rows) -> None:
-        """Begin anew on other rows."""
+        """Drop all changes and savepoints, and put the overlay on top of other rows."""
         self.changes: dict[bytes, bytes | None] = {}
         super().__init__(rows, self.changes)
         self.failure: Exception | None = None
-        """The first error of the storage. User code may have caught it: discard the changes."""
+        """The first error that reading the stored rows has raised, or None.
+
+        User code may have caught the error, so the caller has to discard the changes if this is
+        set.
+        """
         self.has_missed_index = False
-        """A read has needed an index that these rows lack; user code may have caught that, too."""
+        """Whether a read has needed an index that the stored rows do not have yet.
+
+        The flag is needed because user code may catch the error of that read.
+        """
         self.unenforced_index = ""
-        """A unique index that the code declares and these rows do not have, if it got a value."""
+        """The label of a unique index that is declared but not deployed, if a row got a value in
+        it.
+        """
         self._undo: list[dict[bytes, bytes | None]] = [{}]
-        """For each savepoint, what `changes` had for the keys that were changed since."""
+        """For each savepoint, the earlier entries of `changes` for the keys that it has changed."""
         self.released: Iterable[bytes] = ()
         """The keys that were written in the savepoint that was released last."""
         self.deferred: dict[bytes, Callable[[], None]] = {}
         """Writes that the innermost savepoint has put off until `settle`; a rollback drops them.
 
-        Whoever defers a write has to settle it before reading the rows that it will change.
+        The code that defers a write has to call `settle` before it reads the rows which that write
+        changes.
         """
         self._pins: dict[ref[Pinned], dict[bytes, bytes | None]] = {}
 
@@ -83,7 +96,7 @@ class Overlay(Patched):
         try:
             return self._rows.get(key)
         except RecursionError:
-            raise  # the caller's
+            raise  # the caller's stack is too deep, which is no error of the storage
         except Exception as exc:
             raise self.fail(exc) from None
 
@@ -93,7 +106,10 @@ class Overlay(Patched):
         return super().scan(start, stop)
 
     def get_from(self, key: bytes, start: int) -> bytes | None:
-        """Return a row from an offset on, or None; a subclass can tell this from a whole read."""
+        """Return a row from an offset on, or None.
+
+        A subclass that records reads overrides this to record only that part of the row.
+        """
         row = Overlay.get(self, key)
         return None if row is None else row[start:]
 
@@ -103,7 +119,7 @@ class Overlay(Patched):
         return error
 
     def update(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Set rows, or delete those with None; a `RecursionError` changes none."""
+        """Set rows, or delete those with None. If a `RecursionError` occurs, no row changes."""
         if self._pins:
             for kept in [*self._pins.values()]:
                 kept.update({key: self.get(key) for key in rows if key not in kept})
@@ -114,7 +130,7 @@ class Overlay(Patched):
         changes.update(rows)
 
     def settle(self, *names: bytes) -> None:
-        """Make some deferred writes, or all; one that raises stays deferred."""
+        """Run the named deferred writes, or all of them; a write that raises stays deferred."""
         for name in names or [*self.deferred]:
             self.deferred[name]()
             del self.deferred[name]
@@ -158,7 +174,10 @@ class Overlay(Patched):
         return len(self._undo) > 1
 
     def has_changed(self, key: bytes | None = None) -> bool:
-        """Tell whether any row changed in the innermost savepoint, or this one in any."""
+        """Tell whether the row `key` has changed in any open savepoint.
+
+        Without a key, tell whether any row has changed in the innermost savepoint.
+        """
         if key is None:
             return bool(self._undo[-1])
         return any(key in undo for undo in self._undo[1:] or self._undo)
@@ -173,7 +192,8 @@ class Overlay(Patched):
     def pin(self) -> Pinned:
         """Return the rows as they are now, in constant time."""
         pinned = Pinned(self)
-        # No Python code runs when it dies: that would swallow the exception of a signal handler.
+        # The callback is a built-in method. A Python function there would swallow the exception of
+        # a signal handler that interrupts it.
         self._pins[ref(pinned, self._pins.pop)] = pinned.overwritten
         return pinned
 
@@ -188,5 +208,5 @@ class Pinned:
         self.overwritten: dict[bytes, bytes | None] = {}
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value that a row had."""
+        """Return the value that a row had when this object was created, or None."""
         return self.overwritten[key] if key in self.overwritten else self._overlay.get(key)

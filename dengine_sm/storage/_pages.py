@@ -12,17 +12,17 @@ from dengine_sm.storage.engine import View
 
 PAGES, LAST_PAGE = b"\0\0\0", b"\0\0\2"
 END = b"\xfe"
-"""Follows each packed key. Within keys, FD becomes FD 00, and FE becomes FD 01."""
+"""The byte that follows each packed key. Within keys, FD becomes FD 00, and FE becomes FD 01."""
 
 _PAGE_KEYS, _PAGE_BYTES = 64, 2048
-"""What a page gets when it is made; it is split at twice as much."""
+"""The number of keys, or of their bytes, in a new page. A page is split at twice as much."""
 _CACHED_BYTES = 64 << 20
 _OVERHEAD_BYTES = 256
-"""What Python needs for each cached page, roughly."""
+"""The rough number of bytes that Python needs for each cached page, beside its body."""
 
 
 def packed(key: bytes) -> bytes:
-    """Return a key as pages list it."""
+    """Return a key in the form in which pages list it: escaped, and followed by `END`."""
     return key.replace(b"\xfd", b"\xfd\0").replace(END, b"\xfd\1") + END
 
 
@@ -43,19 +43,22 @@ def unpack_all(data: bytes) -> list[bytes]:
 
 
 def checksum(key: bytes, body: bytes) -> bytes:
-    """Return what ends a row of the catalog."""
+    """Return the four bytes of checksum with which a row of the catalog ends."""
     return (crc32(body, crc32(key)) ^ 0xFFFFFFFF).to_bytes(4, "little")
 
 
 class Page(NamedTuple):
-    """The keys with `low <= key < high`; the last page has no `high`."""
+    """A page of the catalog, which lists the keys with `low <= key < high`.
+
+    The last page has no `high`.
+    """
 
     low: bytes
     high: bytes | None
     name: bytes
-    """The key of its row."""
+    """The key of the row that stores this page."""
     body: bytes
-    """`low`, and the keys in order, packed."""
+    """The page's packed content: `low`, and then the keys in order."""
 
     @classmethod
     def of(cls, low: bytes, high: bytes | None, keys: list[bytes]) -> Page:
@@ -70,7 +73,7 @@ class Page(NamedTuple):
         return wanted in self.body or wanted in END + added
 
     def keys(self, added: bytes) -> list[bytes]:
-        """Return the keys in order, with the packed ones that were added."""
+        """Return the page's keys in order, together with the journal's packed keys `added`."""
         keys = unpack_all(self.body + added)[1:]
         if added:
             keys.sort()
@@ -115,7 +118,7 @@ def pages_of(
 
 
 class PageCache:
-    """Pages as they are stored. Any thread looks up; the one that writes changes it."""
+    """Caches the catalog's stored pages. Any thread reads; only the writing thread changes it."""
 
     def __init__(self) -> None:
         self._lows: list[bytes] = []
@@ -132,7 +135,7 @@ class PageCache:
         return page if low <= key and (high is None or key < high) else None
 
     def put(self, pages: list[Page]) -> None:
-        """Cache neighbouring pages, instead of those that had their keys."""
+        """Cache neighbouring pages, and drop the cached pages that covered the same range."""
         lows, high = self._lows, pages[-1].high
         end = len(lows) if high is None else bisect_left(lows, high)
         self._replace(slice(bisect_left(lows, pages[0].low), end), pages)

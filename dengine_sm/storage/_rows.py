@@ -1,6 +1,7 @@
 """The key space that machines share, and snapshots as blocks of rows.
 
-Keys before `DATA` are bookkeeping: applying may scan them, so the memory engine keeps them sorted.
+The keys before `DATA` are bookkeeping. Applying a chunk may scan them, so the memory engine always
+keeps them sorted.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dengine_sm.errors import CorruptionError, SnapshotCorruptionError
 from dengine_sm.snapshots import read_blocks
 
 STATE = b"\x00S"
-"""The row with the applied id, written with every chunk."""
+"""The key of the row with the last applied log id, which is written with every chunk."""
 DATA = b"\x01"
 SNAPSHOT_FILE = "rows.cbor"
 
@@ -82,15 +83,16 @@ def install_rows(
 
     Args:
         path: the snapshot's file.
-        write: of the engine.
-        applied_in: reads the id from the row `STATE`, or raises ValueError.
-        expected: what the snapshot must end with.
+        write: writes rows into the engine.
+        applied_in: reads the last applied log id from the row `STATE`, or raises ValueError.
+        expected: the log id at which the snapshot must end.
     """
     last: dict[bytes, bytes | None] = {}
     progress, done = ProgressLog(logger), 0
     for keys, values in read_rows(path):
         rows = dict(zip(keys, values, strict=True))
-        if STATE in rows:  # written last: a state that was filled in part says that it is empty
+        # `STATE` is written last, so that a partly filled state reports that it is empty.
+        if STATE in rows:
             last[STATE] = rows.pop(STATE)
         write(rows)
         done += len(keys)
@@ -108,7 +110,10 @@ def install_rows(
 def look_up_all(
     rows: Iterator[tuple[bytes, bytes]], has_all: Callable[[Sequence[bytes]], bool], directory: Path
 ) -> None:
-    """Look up the key of every scanned row: a read could not tell a lost row from none."""
+    """Raise `CorruptionError` unless a lookup by key finds each data row that a scan has found.
+
+    Damage can hide a row from lookups alone, and a later read would take that row for absent.
+    """
     progress, done = ProgressLog(logger), 0
     for keys, _ in blocks_of(rows):
         done += len(keys)

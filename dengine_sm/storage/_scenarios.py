@@ -1,7 +1,7 @@
 """Short series of calls that show the ordinary mistakes of an engine, the simplest first.
 
-Each begins on an empty engine and relies on what the earlier ones have tested. So the first that
-fails shows the cause, in a history of a few lines.
+Each scenario begins on an empty engine, and relies on what the earlier scenarios have tested. So
+the first scenario that fails shows the cause, in a history of a few lines.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ def scenarios(is_durable: bool) -> list[tuple[str, Scenario]]:
 
 
 def short_history(calls: Sequence[str]) -> list[str]:
-    """Leave out the reads that passed, and views that were only opened and closed for them.
+    """Shorten the calls of a failed scenario: omit the reads that passed, and their views.
 
-    Earlier calls of the read that failed stay, because they may have filled a cache.
+    Earlier calls that equal the failed read are kept, because they may have filled a cache.
     """
     kept: list[str] = []
     for call in calls[:-1]:
@@ -75,7 +75,7 @@ def _write_and_read(writes: Sequence[Changes], reopens: bool, engine: ModelledEn
 
 
 def _scan_ranges(engine: ModelledEngine) -> None:
-    """Begin and end before, at, between and after the keys."""
+    """Scan ranges that begin and end before, at, between and after the stored keys."""
     engine.write(_ROWS)
     bounds = [b"", b"a", b"b", b"c", b"f", b"g"]
     engine.compare(bounds[1:])

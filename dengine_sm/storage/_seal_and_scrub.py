@@ -1,20 +1,21 @@
 """Checks an engine that does not notice damage itself: all rows, or a seal over its files.
 
-A clean stop writes the file `SEAL`, with the size and CRC-32 of every other file. While it matches,
-the files are as the engine left them, and comparing takes a fraction of reading all rows.
+A clean stop writes the seal: the file `SEAL`, with the size and CRC-32 of every other file. While
+the seal matches, the files are as the engine left them, and comparing it takes a fraction of the
+time of reading all rows.
 
-A node that has accepted the files keeps the empty file `SEAL.open` locked. A kill leaves it behind,
-and then only the engine can tell whether its files are as it left them.
+A node that has accepted the files keeps the empty file `SEAL.open` locked. A kill leaves that file
+behind, and then only the engine can tell whether its files are as it left them.
 
 A start compares the seal only for a state of 16 MiB or more; after a kill, `sqlite` compares the
 database's inode and times at its last checkpoint. The scrub then counts all rows and looks up every
 key in the background, and on `sqlite` it also checks every page. No snapshot is published until the
 scrub has passed, and each snapshot counts all rows.
 
-Any other start checks all of that first. That includes `sqlite` if it was killed during a
-checkpoint, an engine without `is_as_written` and `check_pages`, and `lmdb` after a kill: LMDB can
-crash on a damaged page, and its verifier cannot run beside writes. Long checks log their progress
-every 5 s.
+Any other start makes all these checks before the state is used. That includes `sqlite` if it was
+killed during a checkpoint, an engine without `is_as_written` and `check_pages`, and `lmdb` after a
+kill: LMDB can crash on a damaged page, and its verifier cannot run beside writes. Long checks log
+their progress every 5 s.
 """
 
 from __future__ import annotations
@@ -39,32 +40,41 @@ from dengine_sm.storage._rows import DATA, Rows, blocks_of, look_up_all
 from dengine_sm.storage.engine import Engine, View
 
 CompleteRows: TypeAlias = Callable[[Rows], Iterator[tuple[bytes, bytes]]]
-"""Yields all rows of a machine, and raises `CorruptionError` if some are missing."""
+"""A function that yields all rows of a machine, and raises `CorruptionError` if some are missing.
+"""
 
 _SEAL, _OPEN = "SEAL", "SEAL.open"
 _SEALED_BYTES = 16 << 20
-"""A smaller state is checked row by row, in under a second."""
+"""The least size of a state that gets a seal. Checking all rows of a smaller one takes under 1 s.
+"""
 
 
 def seal(directory: Path, engine: Engine) -> None:
-    """Record the files of a closed engine, if they are large and the disk has room."""
+    """Write the file `SEAL`, with the sizes and checksums of a closed engine's files.
+
+    Nothing is written if the files are small, or if the disk has no room.
+    """
     with suppress(OSError):
         if _are_large(files := _files(directory, engine)):
             (directory / _SEAL).write_bytes(_fingerprint(files))
 
 
 def unseal(directory: Path) -> None:
-    """Have the next start check all rows."""
+    """Delete the files `SEAL` and `SEAL.open`, so that the next start checks all rows."""
     for name in (_SEAL, _OPEN):
-        with suppress(OSError):  # a seal that stays does not match after a write
+        with suppress(OSError):  # a seal that cannot be deleted stops matching at the next write
             (directory / name).unlink()
 
 
 def mark_open(directory: Path) -> FileIO | None:
-    """Record that a node has accepted the files; the result holds a lock until it is closed."""
+    """Create and lock the file `SEAL.open`, which shows that a node has accepted the files.
+
+    The returned file holds the lock until it is closed. The result is None if the disk refused.
+    """
     new, file = directory / f"{_OPEN}.new", None
     try:
-        # Locked before it gets its name, so that no reader's test of the lock is in the way.
+        # The file is locked before it gets its name. Readers test the lock by taking it briefly,
+        # which could otherwise make this call fail.
         file = uninherited_file(new, "w")
         lock(file.fileno(), is_shared=False)
         new.rename(directory / _OPEN)
@@ -76,7 +86,10 @@ def mark_open(directory: Path) -> FileIO | None:
 
 
 def may_check_later(directory: Path, engine: Engine) -> bool:
-    """Tell whether the files are large, and as a clean stop or a killed node has left them."""
+    """Tell whether a start may leave the check of all rows to a background thread.
+
+    It may if the state's files are large, and unchanged since a clean stop or a kill of the node.
+    """
     try:
         if (directory / _OPEN).exists() and _is_as_written(engine):
             return _are_large(_files(directory, engine))
@@ -86,9 +99,14 @@ def may_check_later(directory: Path, engine: Engine) -> bool:
 
 
 def may_read_unchecked(directory: Path, engine: Engine) -> bool:
-    """Tell whether a reader may use files that it has not checked, even if no node runs."""
+    """Tell whether a shared reader may use a state's files without checking all rows itself.
+
+    It may if a running node has accepted the files, or if they are unchanged since a node left
+    them.
+    """
     if engine.has_checksums or offered(engine, SupportsSealing) is None:
-        return True  # it leaves no marks, so only SHARE-1 and the checks of each read apply
+        # Such an engine gets no seal, so only SHARE-1 and the checks of each read apply.
+        return True
     try:
         with uninherited_file(directory / _OPEN, "r") as file:
             lock(file.fileno(), is_shared=True)
@@ -110,7 +128,10 @@ def _are_large(files: list[Path]) -> bool:
 
 
 def _files(directory: Path, engine: Engine) -> list[Path]:
-    """Return the files with data: a shared reader changes lock files, and may create empty ones."""
+    """Return the state's files that hold data.
+
+    Lock files and empty files are left out, because a shared reader may change or create them.
+    """
     locking = offered(engine, SupportsLockFiles)
     lock_files = () if locking is None else locking.lock_files
     paths = [path for path in directory.iterdir() if path.name not in (_SEAL, *lock_files)]
@@ -137,7 +158,7 @@ def scrub(view: Callable[[], View], complete_rows: CompleteRows, directory: Path
     with closing(view()) as pinned:
         for _ in blocks_of(complete_rows(pinned)):
             view().close()
-    # A view for each block: an engine cannot reuse the pages that an open view shows.
+    # Each block gets a new view, because an engine cannot reuse the pages that an open view shows.
     start = DATA
     while True:
         with closing(view()) as pinned:

@@ -14,11 +14,11 @@ from dengine_sm.storage.engine import Engine, SharedReader, View, shared_reader_
 
 
 class CheckedReader:
-    """A shared reader whose views are like those of `StoredEngine`.
+    """Reads a state that a node writes, and verifies checksums and catalog as `StoredEngine` does.
 
     Args:
-        directory: of the state.
-        engine: not open; has `SupportsSharedReaders`.
+        directory: the state's directory.
+        engine: an engine with `SupportsSharedReaders`, which is not open.
 
     Raises:
         StorageError: the state does not open, or has no catalog yet.
@@ -31,7 +31,9 @@ class CheckedReader:
         self._with_catalog = None if engine.has_checksums else catalog_follower(engine)
         self._open: tuple[SharedReader, StateFiles] | None = None
         with engine_errors(directory, "open the state for reading"):
-            files = StateFiles(directory)  # before the engine takes its locks
+            # This comes before the engine takes its POSIX locks, so that no descriptor of these
+            # files is closed while it holds them.
+            files = StateFiles(directory)
             self._open = open_reader(), files
             try:
                 with closing(self._open[0].view()) as view:
@@ -44,7 +46,8 @@ class CheckedReader:
     def view(self) -> View:
         """Pin the present state; any thread may call it.
 
-        The engine's exceptions are only made catchable: one may be that of a signal handler.
+        The engine's errors are raised as `Exception`s, but are not translated into storage errors,
+        because an exception may also come from a signal handler.
 
         Raises:
             StorageError: the reader is closed.
@@ -68,7 +71,7 @@ class CheckedReader:
 
 
 class _SharedView(CheckedView):
-    """Keeps the engine's locks in force, also after its reader was closed."""
+    """A view of a `CheckedReader`, which keeps the engine's locks even after the reader closes."""
 
     def __init__(self, view: View, has_added_checksums: bool, files: StateFiles) -> None:
         self._view, self._has_added_checksums = view, has_added_checksums

@@ -17,7 +17,7 @@ from struct import Struct
 from typing import NoReturn, TypeAlias
 from weakref import ref
 
-from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as that of `zlib`
+from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as `zlib.crc32`
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.library_errors import LibraryError, is_error, raise_catchable
@@ -39,26 +39,29 @@ from dengine_sm.storage.engine import Engine, View
 
 _RECENT_BYTES = 64 << 20
 _OVERHEAD_BYTES = 128
-"""What Python needs for each row in a dict, roughly."""
+"""The rough number of bytes that Python needs for each row in a dict, beside key and value."""
 _CRC_BYTES, _pack_crc = 4, Struct("<I").pack
 _CRC_RESIDUE = 0x2144DF1C
-"""CRC-32 of everything that ends with its own CRC-32, little-endian."""
+"""The CRC-32 of any bytes that end with their own CRC-32 in little-endian order."""
 
 _COLLECT_AFTER_MS = 500
-"""How long `close` waits for a view before it looks for one that only a reference cycle holds."""
+"""How long `close` waits for open views before it collects garbage.
+
+A view that its reader has dropped may be held only by a reference cycle.
+"""
 
 logger = logging.getLogger("dengine_sm.storage")
 
 _Generations: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
 _OpenViews: TypeAlias = "dict[ref[_StoredView], View | None]"
-"""The engine's view for each of ours; None while it is being opened."""
+"""The engine's view for each open `_StoredView`; None while that view is being opened."""
 
 
 class _RecentRows:
-    """The data rows that were written last, and the state's; changed by the thread that writes.
+    """Caches the most recently written data rows and `STATE`; only the writing thread changes it.
 
     Args:
-        is_complete: there are no others, so that a missing key is absent.
+        is_complete: whether the engine has no other data rows, so that an uncached key is absent.
     """
 
     def __init__(self, *, is_complete: bool = False) -> None:
@@ -83,7 +86,7 @@ class _RecentRows:
         if _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:  # a copy would hold the interpreter lock
             self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
             return
-        added = {**rows}  # a copy without a few is faster than a new dict
+        added = {**rows}  # copying and deleting a few keys is faster than filtering
         for key in [key for key in rows if key < DATA and key != STATE]:
             del added[key]
         self._rows.update(added)
@@ -95,44 +98,59 @@ class _RecentRows:
 
 
 class StoredEngine:
-    """An engine on disk, with what all of them need.
+    """Wraps an engine on disk, and adds checksums, a cache, and safe closing.
 
     `close` waits for reads that are under way. Each row gets a checksum, unless the engine has its
-    own. 64 MiB of the rows that were written last stay in memory, where
-    reads look first: a put has to know what its key was.
+    own checksums. Up to 64 MiB of the most recently written rows stay in memory, where reads look
+    first, because every put has to read the previous row of its key.
 
-    Reads raise an engine's errors as `Exception`s; the other calls belong in `engine_errors`.
+    Reads raise an engine's errors as `Exception`s. Callers wrap all other calls in `engine_errors`.
     """
 
     pack = staticmethod(encode)
-    """Makes a row of several values."""
+    """Encodes several values as one row of the key-value history."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._rows: Engine | Cataloged = engine
-        """What is read and written: the engine, or what keeps a catalog in it."""
+        """The object that reads and writes go to: the engine, or the `Cataloged` that wraps it."""
         self._recent = _RecentRows()
         self._readable: _Generations | None = None
-        """Recent rows, where reads look first. None while the engine writes: readers of other
-        threads could see a new row, and then an old one.
+        """The cache of recent rows, where reads look first; None while the engine writes.
+
+        During a write, another thread could otherwise read a new row from the engine, and then an
+        old row from the cache.
         """
         self._adds_checksums = not engine.has_checksums
         self._get: Callable[[bytes], bytes | None] = refuse
-        """The engine's own `get` while it is open."""
+        """The `get` of `_rows` while the engine is open, and `refuse` while it is closed."""
         self._users: list[None] = []
-        """An item for each call; `append` and `pop` are atomic."""
+        """One item for each running call of the engine, for which `close` waits.
+
+        A list serves as the counter, because `append` and `pop` are atomic.
+        """
         self._views: _OpenViews = {}
         self.max_key_bytes = engine.max_key_bytes
         self._to_seal: Path | None = None
-        """The engine's directory, unless it takes no seal or may be damaged."""
+        """The directory in which `close` writes the file `SEAL`, with checksums of the files.
+
+        It is None if the engine does not support sealing, or may be damaged.
+        """
         self._mark: tuple[Path, FileIO] | None = None
-        """That directory, and what `mark_open` has returned."""
+        """The engine's directory and its locked file `SEAL.open`, if `mark_open` has created one.
+        """
         self._scrubbing: threading.Thread | None = None
         self.damage: CorruptionError | None = None
-        """What the scrub has found; from then on, only rows that are present are read."""
+        """The damage that the background check has found, or None.
+
+        Once it is set, only reads of rows that are present still succeed.
+        """
 
     def open_checked(self, directory: Path, complete_rows: CompleteRows) -> None:
-        """Open the engine with a catalog, and check it: in the background if it is unchanged."""
+        """Open the engine, build its catalog if it has none, and check all rows.
+
+        If the files are unchanged since the last stop or kill, a background thread checks the rows.
+        """
         sealing = offered(self._engine, SupportsSealing)
         checks_later = sealing is not None and may_check_later(directory, self._engine)
         if sealing is not None:
@@ -164,7 +182,7 @@ class StoredEngine:
             self._scrubbing.start()
 
     def check(self, directory: Path, complete_rows: CompleteRows) -> None:
-        """Count all rows, and look up every key."""
+        """Count all rows and look up every key; raise `CorruptionError` if a row is missing."""
         with closing(self.view()) as view:
             look_up_all(complete_rows(view), self.has_all, directory)
 
@@ -215,7 +233,8 @@ class StoredEngine:
         self._readable = None
         for waited_ms in count():
             for dead in [key for key in [*self._views] if key() is None] if waited_ms else ():
-                _release(self._views, dead)  # a signal has interrupted its callback
+                # a signal has interrupted the weak reference's callback
+                _release(self._views, dead)
             if not (self._users or self._views):
                 break
             if waited_ms == _COLLECT_AFTER_MS:
@@ -234,7 +253,7 @@ class StoredEngine:
             seal(directory, self._engine)
 
     def require_sound(self) -> None:
-        """Raise what the scrub has found."""
+        """Raise `CorruptionError` if the background check has found damage."""
         if self.damage is not None:
             raise CorruptionError(str(self.damage), path=self.damage.path)
 
@@ -256,7 +275,7 @@ class StoredEngine:
             row = newer.get(key, older.get(key))
             if row is not None:
                 return row[start:]
-        # What `_enter` and `_checked` do, without the cost of two calls.
+        # The following lines inline `_enter` and `_checked`, to save the cost of two calls.
         users = self._users
         users.append(None)
         try:
@@ -294,7 +313,10 @@ class StoredEngine:
         return rows
 
     def has_all(self, keys: Sequence[bytes]) -> bool:
-        """Tell whether the engine itself finds keys; called by the thread that writes."""
+        """Tell whether the engine has all these keys, bypassing the cache and the catalog.
+
+        Only the thread that writes calls this.
+        """
         return all(self._engine.get_many(keys))
 
     def view(self) -> View:
@@ -361,7 +383,7 @@ class CheckedView:
             raise_catchable(exc)
 
     def _verified(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        # A method, so that a scan keeps its view from being released.
+        # This generator is a method, so a running scan refers to the view and keeps it open.
         try:
             if self._has_added_checksums:
                 for key, stored in rows:
@@ -375,11 +397,12 @@ class CheckedView:
 
 
 class _StoredView(CheckedView):
-    """Listed among the open views until it is closed or dropped."""
+    """A view of a `StoredEngine`, whose `close` waits until the view is closed or dropped."""
 
     def __init__(self, has_added_checksums: bool, views: _OpenViews) -> None:
         self._has_added_checksums, self._views = has_added_checksums, views
-        # No `__del__`: it would also run after `close`, and swallow a signal handler's exception.
+        # A weak reference releases a dropped view. A `__del__` would also run after `close`, and
+        # could swallow a signal handler's exception.
         self._key: ref[_StoredView] | None = ref(self, partial(_release, views))
         views[self._key] = None
 
@@ -408,7 +431,7 @@ def _damaged(key: bytes) -> CorruptionError:
 
 
 def refuse(*_: object) -> NoReturn:
-    """Stand in for the `get` of a closed engine."""
+    """Raise `NotRunningError`; this function also replaces the `get` of a closed engine."""
     raise NotRunningError("the state machine is stopped; nothing was read or changed")
 
 
@@ -419,7 +442,7 @@ def _checked(key: bytes, stored: bytes) -> bytes:
 
 
 def directory_bytes(directory: Path) -> int:
-    """Return the size of the files under a directory; of a sparse file, what is allocated."""
+    """Return the size of the files under a directory; holes in sparse files do not count."""
     size = 0
     for parent, _, names in os.walk(directory):
         for name in names:
@@ -431,7 +454,11 @@ def directory_bytes(directory: Path) -> int:
 
 @contextmanager
 def engine_errors(directory: Path, action: str) -> Iterator[None]:
-    """Translate an engine's exceptions: all but a refusing disk count as damage."""
+    """Translate an engine's exceptions in the block into this package's errors.
+
+    An `OSError`, a `MemoryError` or a full disk becomes `StorageError`. Any other error counts as
+    damage, and becomes `CorruptionError`.
+    """
     try:
         yield
     except BaseException as exc:

@@ -198,7 +198,7 @@ def shared_reader_method(engine: object) -> Callable[[], SharedReader] | None:
 
 
 class ExternalEngine(Engine):
-    """An engine whose storage no node manages, so it may hold something else. Not public."""
+    """An engine whose storage no node manages, so it may hold another format. Not public."""
 
     @abstractmethod
     def other_format(self) -> str | None:
