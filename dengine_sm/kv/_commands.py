@@ -284,7 +284,10 @@ class SetUsers:
     """
 
     revision: int = 0
-    """One more than that of the present users; the value of a refused command has those."""
+    """The revision of the present users, plus 1.
+
+    With any other number the command is rejected, and its result has the present `SetUsers`.
+    """
     users: bytes = b""
 
 
@@ -315,14 +318,17 @@ _FIELDS: dict[int, tuple[type[Any], tuple[Any, ...]]] = {
     13: (Compact, (_NUMBER,)),
     14: (SetUsers, (_NUMBER, _BYTES)),
 }
-"""Number of a command: its class, and for each field the types, texts or parts that it accepts."""
+"""For each command number, the command's class and what each of its fields accepts.
+
+A field has a tuple of types, a tuple of allowed strings, or a list of the classes of its items.
+"""
 _NUMBERS = {command: number for number, (command, _) in _FIELDS.items()}
 _DEFAULTS = {
     command: tuple(field.default for field in attrs.fields(command)) for command in _NUMBERS
 }
 _COMMANDS = get_args(Command)
 _MOST_LEVELS = 16
-"""Of transactions in transactions."""
+"""The greatest depth to which transactions may be nested."""
 
 
 def encode_command(command: Command) -> bytes:
@@ -423,11 +429,11 @@ def _from_array(array: Any, classes: Iterable[type], level: int) -> Any:
 
 
 NO_USERS = encode_command(SetUsers())
-"""What a state has at first."""
+"""The encoded `SetUsers` command that a new state has: no users, at revision 0."""
 
 
 def follows(command: SetUsers, present: bytes) -> bool:
-    """Tell whether a command may replace the users of the one that was executed last."""
+    """Tell whether a `SetUsers` has the revision that follows the stored command `present`."""
     last = decode_command(present)
     return isinstance(last, SetUsers) and command.revision == last.revision + 1
 
@@ -447,7 +453,10 @@ class _KeyIsChangedTwiceError(Exception):
 
 
 def _changes(operations: Iterable[Operation]) -> tuple[set[bytes], list[Delete]]:
-    """Return the keys that are put, and what is deleted."""
+    """Return the keys that some operations put, and their deletions, including nested ones.
+
+    Raise `_KeyIsChangedTwiceError` if a key is put twice, or is both put and deleted.
+    """
     puts: set[bytes] = set()
     deletes = [one for one in operations if isinstance(one, Delete)]
     deleted = _Ranges()
@@ -474,9 +483,10 @@ def _changes(operations: Iterable[Operation]) -> tuple[set[bytes], list[Delete]]
 
 
 class _Ranges:
-    """The keys that may not be put beside deletions; as in etcd, one of all keys is none.
+    """The set of keys that a transaction deletes, and therefore may not put.
 
-    They are ranges in order that do not touch, since a transaction can have very many.
+    As in etcd, a deletion without an upper bound adds no keys to the set. The set is kept as sorted
+    ranges that do not touch, because a transaction can have very many deletions.
     """
 
     def __init__(self) -> None:
@@ -505,17 +515,17 @@ def is_in_range(key: bytes, start: bytes, end: bytes) -> bool:
 
 @attrs.define
 class PlainPuts:
-    """Puts without options among commands."""
+    """The keys and values of the puts without options in a list of commands, by position."""
 
     keys: list[Any]
-    """None where a command is something else."""
+    """The key of each command; None for a command that is no put without options."""
     values: list[bytes]
     longest_key: int
     longest_value: int
 
 
 _COLUMNS_PAY = 8
-"""Fewer commands are read faster one by one."""
+"""The least number of commands that `plain_puts` decodes at once; fewer are faster one by one."""
 
 
 def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
@@ -526,7 +536,8 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
         and [*map(len, commands)] == [size] * len(commands)
         and (first := _plain_put(commands[0])) is not None
     ):
-        # Commands of one size whose other bytes are equal, too, are split at the same places.
+        # If all commands have the same size and differ only in their keys and values, then one
+        # `struct.unpack` splits them all.
         key_size, value_size = map(len, first)
         key_at, value_at = 3 if key_size < 24 else 4, size - value_size
         key_end = key_at + key_size
@@ -551,8 +562,8 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
 def _plain_put(command: bytes) -> tuple[bytes, bytes] | None:
     """Return key and value of a put without options; None for all else.
 
-    Reads the one encoding of such a put byte by byte, in a quarter of the time of
-    `decode_command`. Everything odd is left to that.
+    This reads the deterministic encoding byte by byte, in a quarter of the time of
+    `decode_command`. Every unusual command is left to `decode_command`.
     """
     if command[:2] != b"\x83\x01":
         return None

@@ -87,45 +87,55 @@ from dengine_sm.storage._store import StoredEngine
 from dengine_sm.storage.engine import View
 
 _SESSION_MS = 3_600_000
-"""Time without a command after which a session expires."""
+"""The time without a command after which a session expires."""
 _EXPIRE_PER_ENTRY = 128
-"""Leases and keys that go with the time; the last lease goes with all its keys."""
+"""The number of expired leases and keys after which one log entry stops deleting more.
+
+A lease is always deleted with all its keys, so the last lease may exceed this limit.
+"""
 _SEARCHED_RANGES = 16
-"""A command with more ranges ends all leases that are due: each search may read every key."""
+"""The most ranges of one command that are searched for keys whose lease is due.
+
+A command with more ranges ends all leases that are due, because each search may read every key.
+"""
 _RECORD_BYTES = 128
-"""What a record of the history or an answer takes beside its key and row, roughly."""
+"""The rough bytes that a history record or an answer's entry takes beside its key and row."""
 _ANSWER_BYTES = 32 << 20
-"""Most that a transaction returns."""
+"""The most bytes that a transaction may return."""
 _KEPT_ANSWER_BYTES = 256 << 10
-"""The same in a session, which keeps the answer."""
+"""The most bytes that a transaction may return in a session, which has to store the answer."""
 _MOST_ROWS = 1 << 20
-"""A transaction that has looked at more reads nothing else."""
+"""A transaction that has examined more rows than this is rejected at its next read."""
 _LARGE_BYTES = 64 << 10
-"""Larger answers count against the limit of `SupportsAnswerLimit`."""
+"""Answers of more bytes than this count against the limit of `SupportsAnswerLimit`."""
 _MOST_PUTS = 1024
 _COLUMNS_PAY = 16
-"""Fewer puts are faster one by one."""
+"""The least number of puts that `_put_distinct` handles at once; fewer are faster one by one."""
 _REVISION = Struct(">Q")
 _NEW_HEADER = Struct(">Q24s")
 _NEW = HEADER.pack(0, 0, 1, 0)[8:]
-"""The header of a new key behind its revision."""
+"""The bytes of a new key's header that follow its revision: age 0, version 1, and no lease."""
 _TRIMMED_ROWS = 16
-"""Rows of the history that a chunk deletes at most."""
+"""The most rows of compacted history that one chunk deletes."""
 
 
 class Values:
-    """The values of results by position; those of plain puts are made when one is read."""
+    """The values of a chunk's results, by position in the chunk.
+
+    The values of puts without options are encoded only when some value is first read.
+    """
 
     def __init__(self, length: int) -> None:
         self.given: dict[int, bytes] = {}
         self.revisions: list[tuple[int, list[int]]] = []
-        """Of plain puts, with the position of the first one."""
+        """For each run of puts without options, the position of its first put, and all revisions.
+        """
         self._length = length
         self._column: list[bytes | None] = []
 
     @property
     def get(self) -> Callable[[int], bytes | None]:
-        """Returns the value at a position."""
+        """A function that returns the value of the result at a position in the chunk."""
         if not self._column:
             column: list[bytes | None] = [None] * self._length
             for start, revisions in self.revisions:
@@ -137,11 +147,14 @@ class Values:
 
 
 class LongChunkError(Exception):
-    """A chunk scans more rows than its execution may."""
+    """A chunk scans more rows than `most_rows` allows, so it has to be executed in a thread."""
 
 
 class _Start:
-    """The rows before the chunk; a view is opened when something is scanned."""
+    """Reads the rows as they are before the chunk, and raises `LongChunkError` after `most_rows`.
+
+    Only scans count against that limit. A view of the engine is opened at the first scan.
+    """
 
     def __init__(self, engine: StoredEngine | MemoryEngine, most_rows: int | None) -> None:
         self._rows_left = most_rows
@@ -178,10 +191,11 @@ class _Start:
 
 
 class Execution:
-    """One chunk on top of a state. Nothing is written: `rows` has the changes afterwards.
+    """Executes one chunk on top of a state. It writes nothing, and leaves the changes in `rows`.
 
-    Reads look at the changes first and at the engine second, so that an entry sees what earlier
-    ones of its chunk did (APPLY-4). `run` raises `LongChunkError` after scanning `most_rows`.
+    Reads look at the changes first and at the engine second, so that an entry sees what the earlier
+    entries of its chunk did (APPLY-4). `run` raises `LongChunkError` after scanning `most_rows`
+    rows.
     """
 
     def __init__(
@@ -197,24 +211,27 @@ class Execution:
         self.rows: dict[bytes, bytes | None] = {}
         self.rejected: set[int] = set()
         self.next_due = next_due
-        """No deadline is earlier; there may be none at it any more."""
+        """A lower bound for the earliest deadline of a lease, as a time and that lease's id.
+
+        The lease may have been renewed or ended since, so nothing has to be due at that time.
+        """
         self.trimmed = trimmed
-        """The history before this key is deleted."""
+        """The key before which all rows of the history are already deleted."""
         self._start = _Start(engine, most_rows)
         self._patched = Patched(self._start, self.rows)
         self._get = self._patched.get
         self._history = HistoryRow(engine.pack)
-        """Records that are not in `rows` yet."""
+        """The new records of the history that are not in `rows` yet."""
         self._number = -1
-        """Of the latest change within its revision; -1: the command has changed nothing yet."""
+        """The number of the command's latest change, from 0; -1 until it changes a key."""
         self._left = 0
-        """Bytes that the transaction may still return."""
+        """The number of bytes that the current transaction may still return."""
         self._rows_read = 0
-        """Rows and changes that the transaction has looked at."""
+        """The number of rows and history records that the current transaction has examined."""
         self._ranges = 0
-        """Ranges of more than one key that the command has met."""
+        """How many ranges with an `end` the current command has named so far."""
         self._room_bytes = large_answers_bytes
-        """What is left for large answers."""
+        """The number of bytes that the large answers of this chunk may still take."""
         self._new_due: list[tuple[int, bytes]] = []
         self._stored_due: Iterator[tuple[int, bytes]] | None = None
         self._next_stored: tuple[int, bytes] | None = None
@@ -260,10 +277,10 @@ class Execution:
         if self.next_due[0] <= state.elapsed_ms:
             self._expire(_EXPIRE_PER_ENTRY)
 
-    # Puts without options, which are most of all commands: several at a time
+    # Puts without options. They are most of all commands, so several are executed at a time.
 
     def _end_of_puts(self, puts: PlainPuts, times: list[tuple[int, int]], start: int) -> int:
-        """Return where the plain puts end that can be executed together, from `start` on."""
+        """Return the end of the run of puts from `start` on that `_put_many` can execute."""
         keys, values, limits = puts.keys, puts.values, self.state.limits
         if keys[start] is None or self.next_due[0] <= self.state.elapsed_ms:
             return start
@@ -281,7 +298,7 @@ class Execution:
         return stop
 
     def _put_many(self, position: int, keys: list[Any], values: list[bytes]) -> None:
-        """Do what `_set` does for each, with one read of the engine."""
+        """Execute a run of puts without options, as `_set` would, with one read of the engine."""
         state = self.state
         if min(keys) < PLAIN:
             keys = [*map(stored_key, keys)]
@@ -308,7 +325,11 @@ class Execution:
     def _put_distinct(
         self, revisions: list[int], keys: list[bytes], values: list[bytes], before: list[Any]
     ) -> dict[bytes, bytes] | None:
-        """Return the new rows of many keys, unless one has a lease or is changed twice."""
+        """Return the new rows for many puts at once, or None if they have to be made one by one.
+
+        That is the case for only a few keys, and if a key has a lease or changes twice in the
+        chunk.
+        """
         if len(keys) < _COLUMNS_PAY or len(distinct := {*keys}) < len(keys):
             return None
         if not self.rows.keys().isdisjoint(distinct):
@@ -328,7 +349,7 @@ class Execution:
         values: list[bytes],
         before: list[bytes | None],
     ) -> None:
-        """Put keys that may exist; `before` gets what the chunk has made of them."""
+        """Put keys one by one, and update `before` for keys that this chunk has already changed."""
         rows, pack, unpack = self.rows, HEADER.pack, HEADER.unpack_from
         puts = zip(revisions, keys, values, before, strict=True)
         for at, (revision, stored, value, row) in enumerate(puts):
@@ -343,7 +364,7 @@ class Execution:
             rows[stored] = pack(revision, revision - changed + age, version + 1, 0) + value
 
     def _execute(self, data: bytes, position: int) -> None:
-        """Execute any command."""
+        """Decode and execute one command of any kind, and record its result at `position`."""
         try:
             command = decode_command(data)
         except ValueError:
@@ -360,7 +381,11 @@ class Execution:
             self.values.given[position] = value
 
     def _has_room(self, value: bytes) -> bool:
-        """Tell whether a value can be returned; `decode_answer` tells if it was not."""
+        """Count a result's value against the chunk's limit for large answers; tell whether it fits.
+
+        A value that does not fit is omitted, and `decode_answer` then raises an error for the
+        caller.
+        """
         if len(value) <= _LARGE_BYTES:
             return True
         self._room_bytes -= len(value)
@@ -415,7 +440,7 @@ class Execution:
         return _REVISION.pack(state.revision)
 
     def _execute_once(self, command: InSession) -> tuple[bool, bytes | None]:
-        """Execute a command unless its session has; a repetition answers what that gave."""
+        """Execute a session's command once; a retry returns the stored result of the first run."""
         session = lease_bytes(-command.session_id)
         self._expire_lease(session)
         row = self._get(LEASE + session)
@@ -432,14 +457,17 @@ class Execution:
     # Keys
 
     def _begin_change(self, stored: bytes, row: bytes | None) -> None:
-        """Note what a key was; the first change of a command begins a revision."""
+        """Add a key's previous row to the history; a command's first change begins a revision."""
         if self._number < 0:
             self.state.revision += 1
         self._number += 1
         self._record(self.state.revision, self._number, stored, row)
 
     def _set(self, stored: bytes, value: bytes | None, lease: int | None) -> bytes | None:
-        """Put a key; None keeps what it has. Return its row before."""
+        """Put a key, and return its previous row.
+
+        If `value` or `lease` is None, the key keeps its present value or lease.
+        """
         row = self._get(stored)
         self._begin_change(stored, row)
         revision = self.state.revision
@@ -468,7 +496,10 @@ class Execution:
     # Transactions
 
     def _choose(self, transaction: Transaction) -> tuple[bool, list[Any]]:
-        """Return whether the comparisons hold, and what to execute; refuse what cannot be."""
+        """Return whether a transaction's comparisons hold, and the steps of the chosen branch.
+
+        Raise `Refused` if one of these operations is not possible in the present state.
+        """
         holds = all(map(self._holds, transaction.compares))
         steps: list[Any] = []
         for operation in transaction.success if holds else transaction.failure:
@@ -559,13 +590,16 @@ class Execution:
         return tuple(key_value(*row) for row in rows)
 
     def _spend(self, size: int) -> None:
-        """Count what a transaction returns."""
+        """Count bytes that a transaction returns, and raise `Refused` beyond the limit."""
         self._left -= size
         if self._left < 0:
             raise Refused(TOO_LARGE)
 
     def _check_rows_read(self) -> None:
-        """Refuse to read on: a small transaction could keep every node busy for hours."""
+        """Refuse a transaction that has examined more than `_MOST_ROWS` rows.
+
+        Without this limit, a small transaction could keep every node busy for hours.
+        """
         if self._rows_read > _MOST_ROWS:
             raise Refused(TOO_LARGE)
 
@@ -606,7 +640,10 @@ class Execution:
         self.next_due = min(self.next_due, (deadline, lease))
 
     def _end_lease(self, lease: bytes) -> None:
-        """End a lease, unless its key has ended it."""
+        """Delete the rows of a lease, but not its keys.
+
+        The lease may be gone already, because a private lease ends when its key is deleted.
+        """
         row = self._get(LEASE + lease)
         if row is not None:
             self.rows[LEASE + lease] = None
@@ -614,7 +651,7 @@ class Execution:
             self.state.leases -= 1
 
     def _detach(self, lease: int, stored: bytes) -> None:
-        """Take a key from its lease; a private one ends with that."""
+        """Detach a key from its lease. A private lease, which has only that key, ends as well."""
         if lease:
             self.rows[ATTACHED + lease_bytes(lease) + stored] = None
         if lease < 0:
@@ -630,10 +667,11 @@ class Execution:
             self._delete(stored, before)
         self._end_lease(lease)
 
-    # Expiry: an entry ends some of the leases that are due, and those that its command meets.
+    # Expiry. Each entry ends a limited number of the leases that are due. Its command also ends
+    # every due lease that it names, or whose keys it reads or changes.
 
     def _expire(self, most: int) -> None:
-        """End leases that are due, the earliest first, until so many leases and keys are gone."""
+        """End leases that are due, the earliest first, until `most` leases and keys are gone."""
         least = self.state.keys + self.state.leases - most
         while (due := self._peek_due())[0] <= self.state.elapsed_ms:
             if self.state.keys + self.state.leases <= least:
@@ -655,7 +693,7 @@ class Execution:
             self._number = -1
 
     def _expire_range(self, key: bytes, end: bytes) -> None:
-        """End the leases of a range's keys that are due, in key order."""
+        """End each lease that is due and has a key in a range, in the order of those keys."""
         self._ranges += bool(end)
         if self.next_due[0] > self.state.elapsed_ms:
             return
@@ -667,7 +705,7 @@ class Execution:
             self._expire_lease(lease_bytes(lease))
 
     def _peek_due(self) -> tuple[int, bytes]:
-        """Return the earliest deadline that was not popped: of this chunk, or of the engine."""
+        """Return the earliest deadline that `_pop_due` has not taken, whether new or stored."""
         if self._stored_due is None:
             self._stored_due = DEADLINES.scan(self._start, *self.next_due)
         if self._next_stored is None:
@@ -690,19 +728,22 @@ class Execution:
             self._store_history()
 
     def _limit_history(self, revision: int) -> None:
-        """Forget the older part of the history when the newer one has half of what is allowed."""
+        """Compact the older part of the history once the newer part has half of `history_bytes`."""
         state = self.state
         if state.recent_bytes > _half(state.limits):
             state.compacted = max(state.compacted, state.middle)
             state.middle, state.recent_bytes = revision, 0
 
     def _store_history(self) -> None:
-        """Make a row of the new records. Where rows are cut says nothing about the state."""
+        """Store the pending records of the history as one row in `rows`.
+
+        Replicas may group the same records into other rows; their states still count as equal.
+        """
         if self._history.revisions:
             self.rows.update([self._history.take_row()])
 
     def _trim(self) -> None:
-        """Delete rows of the history that nothing can read any more, some for each chunk."""
+        """Delete up to `_TRIMMED_ROWS` rows of the history from before the compacted revision."""
         stop = history_key(max(self.state.compacted, 0))
         if self.trimmed < stop:
             # A scan of `_patched` would sort all changes, holding the interpreter lock.

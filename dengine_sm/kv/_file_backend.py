@@ -21,7 +21,7 @@ class _FileOptions(KeyValueOptions):
 
 
 def file_backends() -> list[Backend]:
-    """Return it under both of its names."""
+    """Return the in-memory backend under both of its names, `file` and `memory`."""
     summary = "in memory, rebuilt from log and snapshots at every start"
     file = key_value_backend("file", MemoryEngine, survives=Survives.NOTHING, summary=summary)
     return [

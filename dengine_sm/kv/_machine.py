@@ -64,13 +64,20 @@ from dengine_sm.storage._store import refuse
 from dengine_sm.storage.engine import Engine, ExternalEngine, View
 
 _FEW = 16
-"""Results that are made while the log syncs; more would take longer than that."""
-_SHORT_ROWS = 4096
-"""A chunk that scans more is applied in a thread; deleting so many takes about 30 ms."""
-_HUGE_ROWS, _WARY_CHUNKS = 50_000, 10_000
-"""After a chunk that changes so many rows, so many chunks that scan anything count as long.
+"""The most entries of a chunk for which `prepare` builds the results while the log syncs.
 
-RocksDB takes 0.4 s for a scan of one row next to a million deleted ones, until it compacts them.
+Building more results would take longer than the sync.
+"""
+_SHORT_ROWS = 4096
+"""A chunk that scans more rows than this is "long", and is applied in a thread.
+
+Deleting this many rows takes about 30 ms.
+"""
+_HUGE_ROWS, _WARY_CHUNKS = 50_000, 10_000
+"""After a chunk changes `_HUGE_ROWS` rows, the next `_WARY_CHUNKS` chunks that scan any row are
+applied in a thread.
+
+RocksDB takes 0.4 s to scan one row next to a million deleted rows, until it compacts them.
 """
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
 
@@ -109,9 +116,12 @@ class KeyValueStateMachine(MachineOnEngine):
     snapshot_format = KEY_VALUE_FORMAT
     has_fast_get = True
     repeats_settings = False
-    """Nodes with different limits would overwrite each other's every minute."""
+    """A node proposes its limits only at its start.
+
+    Otherwise nodes with different limits would overwrite each other's limits every minute.
+    """
     upgrade_commands = staticmethod(upgrade_all)
-    """Rewrites the commands of old clients; a node passes each batch before it appends it."""
+    """Rewrites the commands of old clients. A node calls it with each batch before appending it."""
 
     def __init__(
         self, directory: Path, engine: Engine, options: KeyValueOptions | None = None
@@ -131,14 +141,17 @@ class KeyValueStateMachine(MachineOnEngine):
         self._trimmed = HISTORY
         self._users = NO_USERS
         self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
-        """What was executed before it is applied; None in its place if the chunk is long."""
+        """The chunk that `prepare` got last, and its execution.
+
+        The execution is None if the chunk scans so many rows that it has to run in a thread.
+        """
         self._answers_bytes = NEVER
         self._wary_chunks = 0
 
     # Starting and stopping
 
     def _open(self) -> None:
-        if self._external:  # it takes no catalog, and `_begin` checks it
+        if self._external:  # such an engine gets no catalog, and `_begin` checks its rows
             self._engine.open()
         else:
             self.directory.mkdir(exist_ok=True)  # also for an engine in memory
@@ -154,7 +167,10 @@ class KeyValueStateMachine(MachineOnEngine):
         self._get, self._value = self._engine.get, self._engine.value
 
     def _refuse_until_reset(self, format: str) -> None:
-        """Fail reads and writes. `start` must succeed: a node resets an instance after it."""
+        """Make reads and writes fail until `reset`, because the storage holds another format.
+
+        `start` itself must succeed, because a node resets a given instance only after starting it.
+        """
         text = (
             f"{self.directory}: holds {format}, expected {self.snapshot_format}; nothing was "
             "changed. Start the machine in its node, which rebuilds it from snapshots and log"
@@ -211,14 +227,17 @@ class KeyValueStateMachine(MachineOnEngine):
     def prepare(self, chunk: Sequence[Entry]) -> None:
         """Execute entries that may be applied next; nothing is written."""
         self._prepared = None
-        with suppress(Exception):  # applying them will tell
+        with suppress(Exception):  # `apply_chunk` executes the entries again, and reports the error
             execution = self._execute_short(chunk)
             if execution is not None and len(chunk) <= _FEW:
                 execution.results = [*execution.results]
             self._prepared = chunk, execution
 
     def renewals_during(self, chunk: Sequence[Entry]) -> Renewals | None:
-        """Prepare the next chunk; if it is long, return what answers renewals meanwhile."""
+        """Prepare the next chunk; if it needs a thread, return what answers lease renewals.
+
+        The node uses the result while that chunk is being applied. For a short chunk it is None.
+        """
         if self._prepared is None or self._prepared[0] is not chunk:
             self.prepare(chunk)
         if self._prepared is None or self._prepared[1] is not None:
@@ -257,7 +276,8 @@ class KeyValueStateMachine(MachineOnEngine):
             with self._storage.errors("apply"):
                 execution = await asyncio.to_thread(self._execute_long, chunk)
         state = execution.state
-        # Readers in other threads look closely while either state has expired keys.
+        # The flag is set before the write, because readers in other threads have to filter out
+        # expired keys while either the old or the new state has some.
         has_expired_keys = execution.next_due[0] <= state.elapsed_ms
         self._has_expired_keys |= has_expired_keys
         try:
@@ -326,7 +346,7 @@ class KeyValueStateMachine(MachineOnEngine):
         if self._has_expired_keys:
             return self.get_many([key])[0]
         try:
-            # What `stored_key` does, without the cost of a call.
+            # This inlines `stored_key`, to save the cost of a call.
             return self._value(key if key >= PLAIN else USER + key, HEADER_BYTES)
         except BaseException:
             with self._storage.errors("read"):
@@ -401,7 +421,10 @@ class KeyValueStateMachine(MachineOnEngine):
                 return None
 
     def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None:
-        """Return the store's revision and one key, without a view; None if it takes one."""
+        """Return the store's revision and one key without opening a view.
+
+        The result is None if that is not safe: some keys have expired, or a write came between.
+        """
         state = self._present()
         stored = stored_key(key)
         try:
@@ -416,11 +439,11 @@ class KeyValueStateMachine(MachineOnEngine):
     def events(
         self, revision: int, key: bytes = b"", end: bytes = b"\0"
     ) -> tuple[int, list[Event]]:
-        """Return the store's revision, and what changed in a range from another revision on.
+        """Return the store's revision, and the changes in a range of keys from `revision` on.
 
         Args:
-            revision: of the first changes to return; 0 for all that are kept.
-            key: begins the range.
+            revision: the revision of the first changes to return; 0 for all that are kept.
+            key: the first key of the range.
             end: as in `Range`.
 
         Raises:
@@ -467,7 +490,7 @@ class KeyValueStateMachine(MachineOnEngine):
             return Lease(lease, ttl_ms, deadline_ms - state.elapsed_ms, keys)
 
     def users(self) -> bytes:
-        """Return the latest `SetUsers`; the same object until there is another one."""
+        """Return the latest `SetUsers`, encoded. It is the same object until the users change."""
         return self._users
 
     def revisions(self) -> tuple[int, int]:
@@ -495,7 +518,7 @@ class KeyValueStateMachine(MachineOnEngine):
 
     @contextmanager
     def _view(self) -> Iterator[tuple[View, State]]:
-        """Pin the present state; a read that it refuses raises `RevisionError`."""
+        """Yield a view and its `State`; a `Refused` in the block is raised as `RevisionError`."""
         self.last_applied()
         with self._storage.errors("read"), closing(self._engine.view()) as view:
             state = State.unpack(view.get(STATE))
@@ -511,10 +534,11 @@ class KeyValueStateMachine(MachineOnEngine):
 
     @contextmanager
     def _live_rows(self, revision: int = 0) -> Iterator[tuple[Rows, State]]:
-        """Pin the present state without keys that have expired and wait for their removal.
+        """Yield the present rows and their `State`, hiding expired keys that are not deleted yet.
 
         Args:
-            revision: that will be read; an earlier one still had these keys.
+            revision: the revision that the caller will read. For an earlier one, no key is hidden,
+                because the keys still existed then.
         """
         with self._view() as (view, state):
             yield view if 0 < revision < state.revision else _unexpired(view, state), state

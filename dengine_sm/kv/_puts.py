@@ -1,7 +1,7 @@
 """Rewrites the put of `kv/1`, which ends with a null TTL, before it is appended to the log.
 
-The decoder must go on rejecting that form: logs of 6286cdb hold such entries as rejected, and a
-replay would apply them.
+The decoder must go on rejecting that form. The logs of the second 0.1 preview (commit 6286cdb) hold
+such entries as rejected, and a replay would otherwise apply them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _FIRST, _LAST = itemgetter(0), itemgetter(-1)
 
 
 def upgrade(command: bytes) -> bytes:
-    """Return a put of `kv/1`, also in a session, as `kv/3` encodes it; anything else unchanged."""
+    """Re-encode a put of `kv/1`, alone or in a session, as `kv/3`; leave other commands alone."""
     if command.startswith(_PUT_OR_SESSION) and command[-1] == _NULL:
         with suppress(ValueError):
             match decode(command):
@@ -31,7 +31,7 @@ def upgrade(command: bytes) -> bytes:
 
 
 def upgrade_all(commands: list[bytes]) -> list[bytes]:
-    """Upgrade commands; a batch of current ones is returned as it is, without decoding."""
+    """Re-encode the `kv/1` puts in a batch; a batch that can have none is not even decoded."""
     with suppress(IndexError):  # an empty command
         if _FOUR_ITEMS not in map(_FIRST, commands) or _NULL not in map(_LAST, commands):
             return commands

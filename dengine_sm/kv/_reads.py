@@ -42,10 +42,10 @@ from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._rows import Rows
 
 _OVERHEAD_BYTES = 128
-"""What an entry or event takes beside its key and value, roughly."""
+"""The rough number of bytes that an entry or an event takes beside its key and value."""
 _FEW_RECORDS = 1000
 _MOST_ROWS = 1 << 20
-"""A transaction that has looked at more reads nothing else."""
+"""A transaction that has examined more rows than this is refused at its next read."""
 
 
 def _rows_at(rows: Rows, state: State, revision: int) -> Rows:
@@ -58,7 +58,7 @@ def _size(entry: KeyValue) -> int:
 
 
 def select(rows: Rows, state: State, request: Range, max_bytes: int = NEVER) -> RangeAnswer:
-    """Answer a `Range`; if the result exceeds `max_bytes`, with no entries and `more` set."""
+    """Answer a `Range`. If the entries exceed `max_bytes`, return none, and set `more`."""
     rows = _rows_at(rows, state, request.revision)
     count = 0
 
@@ -87,7 +87,7 @@ def select(rows: Rows, state: State, request: Range, max_bytes: int = NEVER) -> 
 def _in_order(
     rows: Rows, found: Iterable[tuple[bytes, bytes]], request: Range, most: int
 ) -> Iterable[tuple[bytes, bytes]]:
-    """Filter and sort rows; the first `most` are returned at least."""
+    """Filter and sort the found rows as a request asks; rows after the first `most` may be cut."""
     mod = request.min_mod_revision, request.max_mod_revision or NEVER
     create = request.min_create_revision, request.max_create_revision or NEVER
 
@@ -114,7 +114,7 @@ def _in_order(
 
 
 def range_page(rows: Rows, state: State, request: Range, max_bytes: int) -> RangeAnswer:
-    """Return the first entries of a range in key order, about `max_bytes`; count only these."""
+    """Return about `max_bytes` of a range's first entries, in key order; `count` has only these."""
     row_end = HEADER_BYTES if request.keys_only else None
     entries: list[KeyValue] = []
     for stored, row in rows_in(_rows_at(rows, state, request.revision), request.key, request.end):
@@ -141,9 +141,9 @@ def read_transaction(
 
     Args:
         rows_for: returns the rows from which to read a revision; 0 is the newest.
-        state: of these rows.
+        state: the bookkeeping that belongs to the rows.
         transaction: what to read.
-        max_bytes: of all keys and values in the answer.
+        max_bytes: the limit for all keys and values in the answer.
 
     Raises:
         Refused: a revision cannot be read, or the transaction reads or returns too much.
@@ -182,7 +182,7 @@ def read_transaction(
 def few_events(
     rows: Rows, state: State, revision: int, key: bytes, end: bytes
 ) -> list[Event] | None:
-    """Do what `read_events` does; None if so many keys have changed that it takes long."""
+    """Return a range's changes from a revision on; None if the store has over 1,000 since then."""
     records = [*islice(kept_records(rows, state, revision), _FEW_RECORDS + 1)]
     if len(records) > _FEW_RECORDS:
         return None
@@ -192,7 +192,7 @@ def few_events(
 def events_page(
     rows: Rows, state: State, revision: int, key: bytes, end: bytes, max_bytes: int
 ) -> tuple[int, list[Event]]:
-    """Return the last revision read, and the changes of whole revisions, about `max_bytes`.
+    """Return the last revision read, and about `max_bytes` of changes, in whole revisions.
 
     Raises:
         Refused: the history does not reach back so far.

@@ -1,4 +1,4 @@
-"""Answers lease renewals that are committed, and wait for a long chunk to be applied."""
+"""Answers committed lease renewals early, while a slow chunk before them is still being applied."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _UNCERTAIN = (0, 0)
 
 
 class Renewals:
-    """Follows leases through entries that are not applied yet, and changes nothing.
+    """Computes the answers to lease renewals that are committed but not applied; changes nothing.
 
-    A granted lease ends only by its time or by `RevokeLease`, so that a renewal's outcome does not
+    A granted lease ends only by its time or by `RevokeLease`, so a renewal's outcome does not
     depend on other commands.
 
     Args:
-        state: before the first of these entries.
+        state: the bookkeeping of the state before the first entry that is not applied.
         get: reads a row of that state.
     """
 
@@ -35,7 +35,7 @@ class Renewals:
         self._revision, self._elapsed_ms = state.revision, state.elapsed_ms
         self._get = get
         self._leases: dict[int, tuple[int, int]] = {}
-        """Time to live and deadline of the leases that the entries have named."""
+        """The time to live and the deadline of each lease that the unapplied entries have named."""
 
     def answers(self, block: EntryBlock) -> Iterator[tuple[int, bytes]]:
         """Yield position and value of each renewal that will succeed; blocks come in log order."""
@@ -56,7 +56,7 @@ class Renewals:
                     self._leases[change.lease] = _UNCERTAIN
 
     def _renew(self, lease: int) -> int:
-        """Return the time to live of a lease; 0 if it may have ended."""
+        """Note a lease's new deadline, and return its time to live; 0 if it may have ended."""
         if lease not in self._leases:
             row = self._get(LEASE + lease_bytes(lease))
             self._leases[lease] = tuple(decode_prefix(row)[:2]) if row else _UNCERTAIN

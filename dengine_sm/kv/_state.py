@@ -11,8 +11,9 @@ In key order; "stored" is a user's key as the engine has it:
     01 key                          a user's key that is empty or begins with 00 or 01
     key                             any other user's key
 
-A user's key has its revisions, version and lease before its value. The history is an undo log:
-what changed keys were before. That says all of the past, and a new key costs no second copy.
+The row of a user's key has the key's revisions, version and lease before its value. The history is
+an undo log: it records the row that each changed key had before. That is enough to rebuild every
+earlier state, and a new key's value is not stored twice.
 
 A lease has a positive number. A key with a time to live of its own has a private lease, and so has
 a session; their numbers are negative.
@@ -50,15 +51,16 @@ DUE = b"\x00t"
 DEADLINES = Deadlines(DUE)
 USER = DATA
 PLAIN = b"\x02"
-"""User keys from here on are stored as they are."""
+"""A user's key that sorts at or after this byte is stored as it is, without the prefix `USER`."""
 
 ROW_OVERHEAD_BYTES = len(ATTACHED) + 8
-"""What the longest bookkeeping row adds to a stored key."""
+"""The most bytes that the key of a bookkeeping row adds to a user's stored key."""
 
 HEADER = struct.Struct(">QQQq")
-"""Before a value: the key's revision, how many earlier it was created, its version and lease.
+"""The header before each value: the key's revision, its age, its version and its lease.
 
-So a key that was just created has the same header as others, but for the revision.
+The age is the number of revisions between the key's creation and its latest change. So the headers
+of new keys differ only in the revision.
 """
 HEADER_BYTES = HEADER.size
 _LEASE_FIELD, _NO_LEASE = slice(24, 32), bytes(8)
@@ -67,7 +69,7 @@ HISTORY_ROW_BYTES = 1 << 20
 _HISTORY_ROW_RECORDS = 1024
 
 Record: TypeAlias = tuple[int, bytes, bytes | None]
-"""Of the history: revision, stored key, and its row before."""
+"""A record of the history: the revision, the stored key, and the key's previous row or None."""
 
 
 class Refused(Exception):  # noqa: N818  # no error of the machine
@@ -89,12 +91,12 @@ def user_key(stored: bytes) -> bytes:
 
 
 def lease_bytes(lease: int) -> bytes:
-    """Return the number of a lease as rows have it; private ones come last."""
+    """Return a lease's id as the 8 bytes in row keys, where negative (private) ids sort last."""
     return (lease & NEVER).to_bytes(8, "big")
 
 
 def after(prefix: bytes) -> bytes | None:
-    """Return the first key behind all that have a prefix; None if there is none."""
+    """Return the first key that sorts after all keys with a prefix; None if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
@@ -105,20 +107,22 @@ def end_of_prefix(prefix: bytes) -> bytes:
 
 
 def key_value(stored: bytes, row: bytes) -> KeyValue:
-    """Return a user's key from its row."""
+    """Return the `KeyValue` of a stored key and its row."""
     revision, age, version, lease = HEADER.unpack_from(row)
     value = row[HEADER_BYTES:]
     return KeyValue(user_key(stored), value, revision - age, revision, version, lease)
 
 
 def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] | None:
-    """Return the headers that rows have after a put each; None if a key has a lease.
+    """Return the new header of each row after a put at its revision; None if a key has a lease.
 
-    Works on columns, in half the time of a loop over the rows. An absent key has an empty row.
+    Each header field is computed for all rows at once, in half the time of a loop over the rows. An
+    absent key has an empty row.
     """
     layout = f"{HEADER_BYTES}s" * len(rows)
     fields = array("Q", struct.pack(layout, *rows))  # only to cut and join the columns
-    # A column is one long number: adding two of them adds each pair, since none overflows.
+    # One field of all rows is read as one long integer. Adding two such integers adds the fields
+    # row by row, because no field overflows.
     changed, ages, versions, leases = (int.from_bytes(fields[at::4], "big") for at in range(4))
     if leases:
         return None
@@ -148,23 +152,23 @@ class State:
     middle: int = -1
     """The next value of `compacted`, when the history has become too long."""
     recent_bytes: int = 0
-    """Size of the history since `middle`."""
+    """The size of the history since the revision `middle`."""
     keys: int = 0
     leases: int = 0
-    """With private ones."""
+    """The number of leases, including the private leases of sessions and of keys with a TTL."""
     private_leases: int = 0
-    """How many there have been."""
+    """The number of private leases that were ever created; it gives the next one its id."""
     sessions: int = 0
     limits: Limits = attrs.field(factory=Limits)
 
     def pack(self) -> bytes:
-        """Return the row."""
+        """Return the bookkeeping encoded as the row `STATE`."""
         *numbers, limits = _fields_of(self)
         return encode((*numbers, *_limits_of(limits)))
 
     @classmethod
     def unpack(cls, row: bytes | None) -> State:
-        """Return the state of a row; the initial one for None.
+        """Decode the row `STATE`; for None, return the bookkeeping of an empty store.
 
         Raises:
             ValueError: the row is something else.
@@ -179,12 +183,12 @@ class State:
         return state
 
     def copy(self) -> State:
-        """Return a state that changes by itself."""
+        """Return a copy that can be changed without affecting this object."""
         return State(*_fields_of(self))
 
     @property
     def last_applied(self) -> LogId:
-        """Id of the last entry applied."""
+        """The id of the last entry applied."""
         return LogId(self.term, self.index)
 
 
@@ -193,7 +197,7 @@ _limits_of = attrgetter(*(field.name for field in attrs.fields(Limits)))
 
 
 class Unexpired:
-    """Rows without the keys whose lease is due; it ends with one of the next entries."""
+    """Wraps rows, and hides each key whose lease is due; one of the next entries deletes it."""
 
     def __init__(self, rows: Rows, elapsed_ms: int) -> None:
         self._rows = rows
@@ -244,9 +248,9 @@ def read_range(
     """Answer a `Range` of a logged transaction, with etcd's rules for cutting and sorting.
 
     Returns:
-        The answer; what is left of `max_bytes` after the keys and values that were looked at; and
-        how many keys and later changes those were. If less than 0 is left, the answer has no
-        keys, and says that there are more.
+        The answer; the bytes that are left of `max_bytes` after the examined keys and values; and
+        the number of keys and later changes that were examined. If fewer than 0 bytes are left, the
+        answer has no entries, and has `more` set.
     """
     check_revision(request.revision, state)
     later = 0
@@ -312,17 +316,18 @@ def compare_rows(rows: Rows, compare: Compare) -> tuple[bool, int]:
 
 
 def history_key(revision: int, number: int = 0) -> bytes:
-    """Return the key of a row of the history: where its last record is, and in the revision."""
+    """Return the key of a history row: its last record's revision, and number in that revision."""
     return HISTORY + revision.to_bytes(8, "big") + number.to_bytes(4, "big")
 
 
 class HistoryRow:
-    """Records that become one row of the history, as three columns.
+    """Collects records of the history, and stores them in one row as three columns.
 
-    Revisions that count up are stored as the first one, and the rows of only new keys as None.
+    The columns are the revisions, the keys and the previous rows. Consecutive revisions are stored
+    as only the first one. If all keys are new, the previous rows are stored as a single None.
 
     Args:
-        pack: makes the row; a state in memory keeps the columns as they are.
+        pack: makes the row from the columns; the memory engine keeps them as they are.
     """
 
     def __init__(self, pack: Callable[[Any], Any] = encode) -> None:
@@ -334,7 +339,7 @@ class HistoryRow:
         self._bytes = 0
 
     def copy(self) -> HistoryRow:
-        """Return the same records, to add others."""
+        """Return a copy to which records can be added without affecting this object."""
         copy = HistoryRow(self._pack)
         copy.revisions, copy._keys, copy._before = [*self.revisions], [*self._keys], [*self._before]
         copy._number, copy._bytes = self._number, self._bytes
@@ -350,7 +355,7 @@ class HistoryRow:
         return self._bytes >= HISTORY_ROW_BYTES or len(self._keys) >= _HISTORY_ROW_RECORDS
 
     def add_many(self, revisions: list[int], keys: list[bytes], rows: list[bytes | None]) -> bool:
-        """Add small records of a revision each, and tell whether the row is full."""
+        """Add small records that each have their own revision, and tell whether the row is full."""
         self.revisions += revisions
         self._keys += keys
         self._before += rows
@@ -358,7 +363,7 @@ class HistoryRow:
         return len(self._keys) >= _HISTORY_ROW_RECORDS
 
     def take_row(self) -> tuple[bytes, Any]:
-        """Return the row, and begin the next one."""
+        """Return the key and the value of the collected row, and begin an empty one."""
         key = history_key(self.revisions[-1], self._number)
         first, last = self.revisions[0], self.revisions[-1]  # no revision is without a record
         revisions = first if last + 1 - first == len(self._keys) else tuple(self.revisions)
@@ -381,7 +386,7 @@ def records_since(rows: Rows, revision: int) -> Iterator[Record]:
 
 
 def _history_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the history that is kept, in rows that depend on the records alone."""
+    """Yield the retained history, regrouped into rows that are the same on every replica."""
     history = HistoryRow()
     latest, number, revisions = 0, 0, 0
     for changed_at, stored, before in records_since(rows, state.compacted):
@@ -403,7 +408,7 @@ def _all_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
 
 
 def complete_rows(rows: Rows) -> Iterator[tuple[bytes, bytes]]:
-    """Yield all rows in key order, those of the history as equal states have them.
+    """Yield all rows in key order; the history is regrouped, so equal states give equal rows.
 
     Raises:
         CorruptionError: rows are missing or repeated; known only at the end.
@@ -433,7 +438,7 @@ def _expect_count(what: str, expected: int, observed: int) -> None:
 
 
 def at_revision(rows: Rows, revision: int) -> tuple[Rows, int]:
-    """Return the rows as they were, and how many changes came later."""
+    """Return the rows as they were at a revision, and the number of changes since then."""
     before: dict[bytes, bytes | None] = {}
     later = 0
     for _, stored, row in records_since(rows, revision + 1):
@@ -466,13 +471,16 @@ def in_range(records: Iterable[Record], key: bytes, end: bytes) -> Iterator[Reco
 
 
 def latest_events(rows: Rows, records: list[Record]) -> list[Event]:
-    """Return records as events; their keys have no later records."""
+    """Return history records as events; the records must include each key's latest change."""
     keys = dict.fromkeys(stored for _, stored, _ in records)
     return events_of(records, {stored: rows.get(stored) for stored in keys})
 
 
 def events_of(records: list[Record], later: dict[bytes, bytes | None]) -> list[Event]:
-    """Return records as events; `later` has each key's row after them, and is overwritten."""
+    """Return history records as events.
+
+    `later` has the row of each key after the last of these records. This function overwrites it.
+    """
     events = []
     for changed_at, stored, before in reversed(records):
         after, later[stored] = later[stored], before
