@@ -30,7 +30,7 @@ def _constructed(backend: BackupBackend, url: str) -> BackupTarget:
 
 
 def checked(name: str, target: BackupTarget) -> BackupTarget:
-    """Return a target if it has the members of the protocol, and else raise."""
+    """Return a target if it has the protocol's members, or raise `ContractViolationError`."""
     findings = [] if isinstance(attribute(target, "name"), str) else ["name: expected a string"]
     for method, expected in methods_of(BackupTarget).items():
         findings += mismatches(expected, attribute(target, method))
@@ -42,7 +42,7 @@ def checked(name: str, target: BackupTarget) -> BackupTarget:
 
 
 def check_strictly(name: str, target: BackupTarget, url: str) -> None:
-    """Raise for what a node tolerates: a target without `delete`, or a password in its name."""
+    """Raise for two mistakes that a node tolerates: no `delete`, and a password in `name`."""
     findings = [f"delete: {ONLY_A_STUB}"] * ("delete" in stubs_in(target, BackupTarget))
     if (password := re.search("://[^:/@]*(:[^/]+@)", url)) and password[1] in target.name:
         findings.append("name: shows the password of the URL")

@@ -1,4 +1,4 @@
-"""What a state machine offers beyond the twenty methods, resolved once when it opens."""
+"""The optional methods of a state machine, which a node looks up once when the machine opens."""
 
 from __future__ import annotations
 
@@ -82,7 +82,10 @@ class Renewals(Protocol):
 
 
 class _SupportsLogHooks(Protocol):
-    """Hooks around the log; `KeyValueStateMachine` documents each method."""
+    """A machine that rewrites commands before they are logged, and answers lease renewals early.
+
+    `KeyValueStateMachine` documents each method.
+    """
 
     def upgrade_commands(self, commands: list[bytes]) -> list[bytes]: ...
     def renewals_during(self, chunk: EntryBlock) -> Renewals | None: ...
@@ -95,17 +98,20 @@ class SupportsReadSets(Protocol):
         """Run a query, and record in `read` what it has read."""
 
     def has_changed(self, read: dict[Any, Any]) -> bool:
-        """Tell whether anything that was recorded has changed since."""
+        """Tell whether anything that `run_query` has recorded in `read` has changed since."""
 
 
 class _ScansWithoutMaxBytes(Protocol):
-    """The least that a `scan_prefix` has to accept; release d706cf8 had no `max_bytes`."""
+    """The least that a `scan_prefix` has to accept; the first 0.1 preview had no `max_bytes`."""
 
     def scan_prefix(self, prefix: bytes, *, limit: int, start_after: bytes) -> ScanResult: ...
 
 
 _STRICT = (SupportsPreparing, SupportsDeadlines, SupportsSettings, SupportsEvaluation)
-"""A node cannot do without these, so it refuses a machine in which they do not fit."""
+"""The optional protocols that a node cannot ignore.
+
+It refuses a machine that has one of their methods with a wrong signature.
+"""
 _LENIENT = (
     SupportsScan,
     SupportsGetMany,
@@ -117,7 +123,10 @@ _LENIENT = (
     SupportsAnswerLimit,
     SupportsDestroy,
 )
-"""A machine may use names such as `events` or `users` for methods of its own."""
+"""The optional protocols whose methods a node ignores if their signatures do not fit.
+
+A machine may use names such as `events` or `users` for methods of its own.
+"""
 OPTIONAL_METHODS = methods_of(*_STRICT, *_LENIENT, _ScansWithoutMaxBytes)
 
 
@@ -125,8 +134,8 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
     """Compare a machine's optional methods with their protocols.
 
     Returns:
-        The mismatches that break the contract, and those of methods that the node ignores. A class
-        that inherits from a protocol has declared its intent, and gets the former.
+        The mismatches that break the contract, and the mismatches of methods that the node ignores.
+        If a class inherits from a protocol, every mismatch with it breaks the contract.
     """
     broken: list[str] = []
     ignored: list[str] = []
@@ -137,21 +146,26 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
                 (broken if is_strict else ignored).extend(
                     mismatches(OPTIONAL_METHODS[name], method)
                 )
-        # Without its evaluator, the bytes of clients would become log entries.
+        # A stub of `SupportsEvaluation` breaks the contract: without the machine's evaluator, the
+        # bytes of clients would become log entries.
         for name in stubs_in(machine, protocol):
             (broken if protocol is SupportsEvaluation else ignored).append(f"{name}: {ONLY_A_STUB}")
     return broken, ignored
 
 
 class Capabilities(_SupportsRevisions):
-    """A machine's optional methods. A missing read raises; any other missing method is None."""
+    """The optional methods of one machine.
+
+    If the machine lacks a read method, the attribute is a function that raises `UnsupportedError`.
+    For any other missing method, it is None.
+    """
 
     machine: StateMachine
     get: Callable[[bytes], bytes | None]
     scan_prefix: Callable[..., ScanResult]
     handle_query: Callable[[bytes], bytes]
     query: Callable[[bytes], Any]
-    """Of release d706cf8."""
+    """The query method of a machine that was written for the first 0.1 preview (d706cf8)."""
     get_many: Callable[[Sequence[bytes]], list[bytes | None]] | None
     prepare: Callable[[Any], None] | None
     next_deadline: Callable[[], int | None] | None
@@ -166,13 +180,16 @@ class Capabilities(_SupportsRevisions):
     has_fast_get: bool
     """Whether `get` may run on the event loop."""
     may_be_bound: bool
-    """Whether its reads may work only on the thread that applies, for all that the node knows."""
+    """Whether the machine's reads might work only in the thread that applies entries.
+
+    This is assumed unless the machine declares `has_fast_get`, or has an evaluator.
+    """
     repeats_settings: bool
     """Whether the node asks for `settings_command` every minute, and not only at its start."""
 
     @classmethod
     def of(cls, machine: Any, name: str) -> Capabilities:
-        """Look the methods up; `name` is for messages."""
+        """Look up the optional methods of a machine; error messages call the machine `name`."""
         stubs = stubs_in(machine, StateMachine, *_STRICT, *_LENIENT)
 
         def optional(method: str) -> Any:

@@ -56,16 +56,16 @@ BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
 @keeps_defaults
 @attrs.frozen
 class Installed:
-    """An entry point, and what it registers."""
+    """An entry point of a plugin, and one object that it registers."""
 
     name: str
     distribution: str
-    """Name and version."""
+    """The name and the version of the distribution that has the entry point."""
     plug: Any = None
     """The `Backend`, `LogBackend` or the like; None if the plugin does not load."""
     error: PluginError | None = None
     entry_point: str = attrs.field(default="", eq=False)
-    """As `name = module`."""
+    """The entry point, written as `name = module`."""
 
 
 def installed(kind: type[Plug]) -> list[Installed]:
@@ -96,7 +96,7 @@ def find(kind: type[Plug], name: str) -> Plug:
     _refuse_conflict(name, [*map(_distribution, points)])
     if points:
         plugs = [plug for plug in _load(points[0], kind) if plug.name == name]
-    else:  # a backend of contract 1 needs no entry point of its own
+    else:  # a backend written for contract version 1 needs no entry point of its own
         by_owner: dict[str, Any] = {
             one.distribution: one.plug for one in installed(kind) if one.name == name and one.plug
         }
@@ -108,7 +108,7 @@ def find(kind: type[Plug], name: str) -> Plug:
 
 
 def _without_metadata(kind: type[Plug], name: str) -> list[Plug]:
-    """Look in the module `dengine_sm_NAME`, because a slimmed bundle has no entry points."""
+    """Find a plugin in the module `dengine_sm_NAME`; a slimmed bundle has no entry points."""
     module = f"{GROUP}_{name.replace('-', '_')}"
     if not (module.isidentifier() and find_spec(module)):
         return []
@@ -120,7 +120,7 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
 
     Raises:
         ConfigError: two plugins take the scheme.
-        PluginError: none does, or the plugin of that name does not load.
+        PluginError: no plugin takes the scheme, or the plugin of that name does not load.
     """
     plugin = BUNDLED_SCHEMES[kind].get(scheme)
     with suppress(BackendNotFoundError):  # this imports no other plugin
@@ -154,7 +154,7 @@ def installed_spelling(kind: type[Plug], name: str) -> str:
     names = installed_entry_points(GROUP).names
     if name in names or name.lower() not in map(str.lower, names):
         return name
-    # A backend of contract 1 may have this very name, without an entry point.
+    # A backend written for contract version 1 may have this very name, without an entry point.
     similar = {one.name for one in installed(kind) if one.name.lower() == name.lower()}
     return similar.pop() if len(similar) == 1 else name
 
@@ -235,7 +235,10 @@ def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> Plu
 
 
 def _misplaced(name: str | None = None) -> str:
-    """Return a sentence about an entry point in a group that resembles ours, or a damaged file."""
+    """Return a hint about a misspelt entry point group, or a damaged `entry_points.txt`.
+
+    The hint is appended to the message for a plugin that was not found. It may be empty.
+    """
     found = {metadata_path(one): entry_points_of(one) for one in distributions()}
     for point in (point for points in found.values() for point in points or ()):
         group = point.group.lower()

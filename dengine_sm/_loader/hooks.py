@@ -52,7 +52,7 @@ class Backend:
 
     def create(self, directory: Path, options: Any) -> StateMachine:
         """Construct a machine."""
-        from dengine_sm._simple.boundary import construct  # a plugin's import does without it
+        from dengine_sm._simple.boundary import construct  # imported late, to keep plugins light
 
         return construct(self.factory, directory, *([] if self.options is NoOptions else [options]))
 
@@ -100,7 +100,10 @@ class LogBackend:
     schemes: tuple[str, ...] = attrs.field(
         default=(), kw_only=True, validator=attrs.validators.instance_of(tuple)
     )
-    """Of the URLs that select this log, in lower case; `name` also stands for `name+anything`."""
+    """The schemes of the URLs that select this log, in lower case.
+
+    A scheme `name` also stands for `name+anything`.
+    """
     url_options: Callable[[str], Mapping[str, Any]] = attrs.field(
         default=lambda url: {"url": url}, kw_only=True
     )

@@ -51,7 +51,7 @@ def named_machine(name: str, section: StateMachineSection) -> MachineSource:
 
 
 def backend_source(name: str, table: Any = None, *, is_thorough: bool = False) -> MachineSource:
-    """Return the checked state machine of a backend, with options from a table.
+    """Find a backend, configure it with a table of options, and check its state machine.
 
     See `check_machine` for `is_thorough`.
 
@@ -64,7 +64,7 @@ def backend_source(name: str, table: Any = None, *, is_thorough: bool = False) -
 
 
 def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
-    """Return a backend, its options, and what its state survives with these."""
+    """Return a backend, its options, and which crashes its state survives with these options."""
     backend = find(Backend, name)
     if backend.contract_version not in range(OLDEST_CONTRACT_VERSION, CONTRACT_VERSION + 1):
         raise ContractViolationError(
@@ -73,7 +73,7 @@ def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
             name=name,
         )
     options = structure_options(backend, table)
-    # In contract 1, this could depend on the options.
+    # In version 1 of the contract, what a state survives could depend on the options.
     survives = getattr(backend.factory, "survives_with", lambda _: backend.survives)(options)
     return backend, options, survives
 
@@ -105,7 +105,10 @@ def given_machine(machine: Any, section: StateMachineSection) -> MachineSource:
 
 
 def survival_text(survives: Survives) -> str:
-    """Say what a declaration means for a stored state; commands are durable in the log anyway."""
+    """Describe for users what a `survives` declaration means for the stored state.
+
+    The text is about the state alone, because commands are always durable in the log.
+    """
     return {
         Survives.NOTHING: "rebuilt from the log at each start",
         Survives.KILL: "kept after a kill",
@@ -122,13 +125,13 @@ def declared_survives(machine: object) -> Survives:
 def machine_on_storage(
     name: str, application: Backend, section: StateMachineSection
 ) -> MachineSource:
-    """Put a machine on the engine of the configured backend."""
+    """Return the source of a `Machine` that runs on the configured backend's storage engine."""
     on_engine = application.on_engine
     assert on_engine is not None
     named = section.backend
     if named in _DEFAULT_STORAGE:
         named = ""
-    elif (other := find(Backend, named)).on_engine is not None:  # such as its own entry point
+    elif (other := find(Backend, named)).on_engine is not None:  # the backend is itself a `Machine`
         if len({format_of(construct(one.factory, Path())) for one in (application, other)}) > 1:
             logger.warning("backend %r has no effect: the program has chosen %s", named, name)
         named = ""
@@ -154,7 +157,9 @@ def machine_on_storage(
     if storage in _DEFAULT_STORAGE:
         return MachineSource(application.name, create, survives)
     source = MachineSource(f"{name}{ON}{storage}", create, survives)
-    source.formats()  # raises what is wrong with the choice, before the plugin is blamed
+    # This raises if the chosen backend has no engine. The check below would report that as a fault
+    # of the plugin.
+    source.formats()
     return _checked(source)
 
 

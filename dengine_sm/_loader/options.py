@@ -15,7 +15,7 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
     """Return a configuration's table as the options class of a plugin.
 
     Raises:
-        ConfigError: the table does not fit; has every problem.
+        ConfigError: the table does not fit the options; the error lists every problem.
         PluginError: the type of an option cannot be resolved.
     """
     if isinstance(table, plug.options):

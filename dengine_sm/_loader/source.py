@@ -19,30 +19,34 @@ from dengine_sm.files import remove_directory
 from dengine_sm.storage._identity import create_identity, identity_of, states_under
 
 _ANSWERS_BYTES = 64 << 20
-"""For the large answers of one chunk: a few small commands must not exhaust the memory."""
+"""The limit for the large answers of one chunk, so that a few commands cannot exhaust the memory.
+"""
 
 logger = logging.getLogger("dengine_sm.node")
 
 
 @attrs.frozen
 class MachineSource:
-    """Where a node's state machine comes from."""
+    """Constructs and destroys a node's state machines, and has what the loader learnt of them."""
 
     name: str
-    """Of the backend, or of the class."""
+    """The name of the backend, or of the class that the program has given."""
     create: Callable[[Path], StateMachine] = attrs.field(converter=adapted)
     survives: Survives
     is_one_instance: bool = False
     """Whether `create` returns the same machine each time."""
     destroys: bool = False
-    """Whether its machines have `SupportsDestroy`; never for an instance, which `reset` empties."""
+    """Whether the machines have `SupportsDestroy`.
+
+    It is False if the program has given an instance, because the node empties that with `reset`.
+    """
     shares_state: bool = False
-    """Whether the loader has seen two of its machines affect each other, against START-2."""
+    """Whether the loader has seen two machines from `create` share state, against START-2."""
     empty_len: int | None = None
     """The `len()` of a new machine, if the loader has seen it."""
 
     def sample(self) -> StateMachine:
-        """Return a machine to look at; it must not be started."""
+        """Return a machine whose attributes may be inspected; it must not be started."""
         with scratch_directory() as scratch:  # a constructor that breaks START-1 writes there
             return self.create(scratch)
 

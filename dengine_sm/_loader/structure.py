@@ -42,7 +42,10 @@ _NEEDED: Mapping[type, str] = {
     SharedCommitLog: "read_barrier",
     LogStore: "open append read tail write_blob read_blob read_manifest swap_manifest members",
 }
-"""The methods for which a protocol's stub will not do. An engine's are abstract."""
+"""For each protocol, the methods that a class must implement rather than inherit as stubs.
+
+`Engine` needs no entry, because its required methods are abstract.
+"""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -55,14 +58,15 @@ def check_instance(name: str, machine: object) -> None:
     """
     findings = check_and_warn(name, machine)
     if findings == [f"{one}: {ONLY_A_STUB}" for one in _SNAPSHOT_METHODS]:
-        # Release 0.4.0 runs such an instance. It writes no snapshot, so its log stays whole.
+        # Release 0.4.0 runs an instance whose two snapshot methods are stubs. It writes no
+        # snapshot, so its log stays whole.
         _warn_of_stubs(machine, StateMachine)
     else:
         refuse("state machine", name, findings, machine)
 
 
 def check_can_install(machine: object) -> None:
-    """Raise `PluginError` if a stub would pass over a stored snapshot, and so lose its state."""
+    """Raise `PluginError` if `apply_snapshot_from_file` is a stub, which would lose the state."""
     if (name := "apply_snapshot_from_file") in stubs_in(machine, StateMachine):
         refuse("state machine", type(machine).__name__, [f"{name}: {ONLY_A_STUB}"], machine)
 
@@ -90,7 +94,7 @@ def check_log(name: str, log: object, *, is_open: bool = False) -> None:
     has_store = attribute(type(log), "has_log_store")
     if has_store and (of_store := _store_findings(attribute(log, "store"), is_open)):
         findings += [f"store.{finding}" for finding in of_store]
-        names = []  # they are derived from the store's
+        names = []  # the log's properties are derived from the store's attributes
     for one in names if is_open else ["is_shared"]:
         value = attribute(log, one)
         if value is None or callable(value):
@@ -115,7 +119,7 @@ def _store_findings(store: object, is_open: bool) -> list[str]:
     for name, (expected, is_valid) in _STORE_ATTRIBUTES.items():
         value = attribute(store, name)
         if (is_open or name == "name") and not is_valid(value):
-            # Other values may show the store's options.
+            # Only numbers are quoted, because another value may reveal the store's options.
             shown = repr(value) if isinstance(value, int | float) else type(value).__name__
             problem = "missing" if value is None else f"expected {expected}, observed {shown}"
             findings.append(f"{name}: {problem}")

@@ -56,10 +56,11 @@ _RANGES = ((b"", None), (b"a", b"b"), (b"\0", b"a\0"), (b"\xff", None))
 _KEY_BYTES = 1 << 16
 _VALUE_BYTES = 250_000
 _ROOM_BYTES = 16 << 20
-"""With less free space, a full disk could be mistaken for a fault of the plugin."""
+"""The free space that a trial run needs; with less, a full disk could look like a plugin's fault.
+"""
 
 _LAST = LogId(1, 2)
-"""The id of the last entry that the machine gets."""
+"""The id of the last entry that the trial run applies to a machine."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -77,11 +78,13 @@ def check_machine(
         name: the name that the error shows.
         create: constructs a machine on a directory.
         survives: what the machine's state is declared to survive.
-        is_thorough: whether an engine must pass the scenarios too. A node starts with one that
-            does not, as earlier releases do, and runs them only to explain a refusal.
+        is_thorough: whether an engine must also pass the scenarios of `storage/_scenarios.py`. A
+            node starts with an engine that fails them, as earlier releases do, and runs them only
+            to explain a refusal.
 
     Returns:
-        Whether two of its machines share their state, and the `len()` of a new one if it is known.
+        Whether two machines from `create` share their state, and the `len()` of a new machine if it
+        is known.
 
     Raises:
         PluginError: `findings` has everything that was found.
@@ -99,7 +102,8 @@ def check_machine(
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
             return False, None
         has_engine = bool(_engine_to_check(machine))
-        is_thorough &= not isinstance(_engine_to_check(machine), ExternalEngine)  # as in the kit
+        # The kit does not run the scenarios on an `ExternalEngine` either.
+        is_thorough &= not isinstance(_engine_to_check(machine), ExternalEngine)
         causes = _ScenarioRun(create, survives, Path(root, "scenarios"), machine)
         if has_engine:
             engine_run = _EngineRun(create, survives, Path(root, "engine"), machine)
@@ -108,7 +112,9 @@ def check_machine(
         if not findings:
             findings = run.check()
             if findings and has_engine and not (is_thorough or run.hangs):
-                findings = causes.check() or findings  # the machine would speak of its own rows
+                # A failed scenario names the engine's mistake, whereas the machine's finding would
+                # speak of its internal rows.
+                findings = causes.check() or findings
     refuse("state machine", name, findings)
     return run.shares_state, run.empty_len
 
@@ -138,7 +144,7 @@ class _Run:
         self.step = "starting"
         self._steps = 0
         self._when = ""
-        """Describes the circumstances of the next steps."""
+        """A phrase that findings append to a step's name, such as " after a later write"."""
         self._engines: list[ModelledEngine] = []
         self._create = create
         self._survives = survives
@@ -148,8 +154,8 @@ class _Run:
         self._cleanup = ExitStack()
 
     def check(self) -> list[str]:
-        """Return the findings."""
-        run = copy_context().run  # as for the threads of a node
+        """Run the check in a thread, and return the findings; a step that hangs is a finding."""
+        run = copy_context().run  # the thread inherits context variables, as a node's threads do
         thread = threading.Thread(target=run, args=[self._run_and_clean_up], daemon=True)
         thread.start()
         while True:
@@ -165,7 +171,7 @@ class _Run:
                 return [*self.findings, f"{self.step}: still busy after {_TIMEOUT_S:g} s{place}"]
 
     def _place(self) -> str:
-        """Return where the method of the present step is defined."""
+        """Return the file and line of the plugin's method that the present step calls."""
         if self._engines:
             return defined_at(*self._engines[-1].called)
         return defined_at(self._sample, self.step)
@@ -212,7 +218,7 @@ class _Run:
 
 
 class _EngineRun(_Run):
-    """Compares a storage engine with a dict, and reports each kind of read once."""
+    """Compares a storage engine with a dict, and reports the first failure of each kind of read."""
 
     def _run(self) -> None:
         self._wrong: set[str] = set()
@@ -250,10 +256,15 @@ class _EngineRun(_Run):
             engine.abandon()  # `_exercise` reports what `close` raises
 
     def _leave(self, name: str) -> None:
-        """Close all, and leave no test rows on a server, even without `destroy_state`."""
+        """Close all engines, and delete the test rows if the machine has no `destroy_state`.
+
+        The rows could otherwise stay on a server.
+        """
         self._when = ""
         self._close_all()
-        step, engines = self.step, [*self._engines]  # a failure is reported after this
+        # Both are restored below, because a failure is reported after this method, and has to name
+        # its own step.
+        step, engines = self.step, [*self._engines]
         if engines and engines[0].written and not self._destroys:
             with suppress(Exception), catchable():
                 self._open(name).write(dict.fromkeys(engines[0].written))
@@ -321,7 +332,7 @@ class _EngineRun(_Run):
         view.close()
 
     def _read(self, compare: Callable[..., None], *arguments: Any) -> None:
-        """Compare a read, unless its kind has failed before; a failure does not end the run."""
+        """Compare a read, unless a read of the same kind has failed; a failure ends nothing."""
         if compare.__qualname__ not in self._wrong:
             try:
                 with catchable():
@@ -369,9 +380,13 @@ def _indices(results: Any) -> list[int]:
 
 
 def _share_state(used: StateMachine, new: StateMachine) -> bool:
-    """Tell whether two machines have one log id, or one container that commands would fill."""
+    """Tell whether two machines share their last applied log id, or a container for their data.
+
+    A container counts if both machines have the same empty dict, list or set as an attribute.
+    """
     pair = authors_object(used), authors_object(new)
-    owners = [] if isinstance(new, PlainAdapter) else type(pair[1]).__mro__  # it checks its class
+    # A `PlainAdapter` checks the containers of its class itself.
+    owners = [] if isinstance(new, PlainAdapter) else type(pair[1]).__mro__
     names = {name for owner in (pair[1], *owners) for name in getattr(owner, "__dict__", ())}
     for name in names - {"readable_formats", "same_commands_as"}:
         one, other = (inspect.getattr_static(machine, name, None) for machine in pair)
@@ -389,7 +404,9 @@ class _MachineRun(_Run):
     empty_len: int | None = None
 
     def _run(self) -> None:
-        run_in_new_loop(self._run_and_stop())  # a standby may take over while its process exits
+        # `asyncio.run` would not do: a worker may become the primary worker while its process
+        # exits.
+        run_in_new_loop(self._run_and_stop())
 
     async def _run_and_stop(self) -> None:
         self._running: list[StateMachine] = []
@@ -424,7 +441,7 @@ class _MachineRun(_Run):
         applied = (await self._start(machine)).last_applied()
         self._expect("APPLY-2", "last_applied() of a new machine", LogId.ZERO, applied)
         if applied != LogId.ZERO:
-            return  # it ignores its directory, and this may be real data
+            return  # the machine ignores its directory, so its state may be real data
         self.empty_len = length_of(machine)
         self._begin("apply_chunk")
         format, indices = format_of(machine), []
