@@ -57,7 +57,11 @@ _NO_PATH = (
 
 
 class _InitAtStart(ABCMeta):
-    """Given a directory, leaves `__init__` to `start`, so that it may open files in that thread."""
+    """The metaclass of `SimpleStateMachine`, which postpones `__init__` if it gets a directory.
+
+    `start` then runs `__init__` in the machine's thread, so that it may open files and connections
+    that work only there.
+    """
 
     @overload
     def __call__(cls, directory: Path | None, *args: Any, **kwargs: Any) -> Any: ...
@@ -186,7 +190,8 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     def __copy__(self) -> Self:
         return copy_of(self, getattr(super(), "__copy__", None))
 
-    # The rest is the contract, for programs that call or override it. A node calls the adapter.
+    # The remaining methods implement the contract, for programs that call or override them. A node
+    # calls the adapter instead.
 
     def __adapter__(self) -> BaseStateMachine:
         return _adapter(self) if runner_of(self) else self
@@ -270,7 +275,10 @@ def _plain_object(
 
 
 def _has_strict_mixin(cls: type) -> bool:
-    """Tell whether a later base class takes the keyword `strict`, which 0.6.0 has left to it."""
+    """Tell whether a base class after `SimpleStateMachine` takes the class keyword `strict`.
+
+    Release 0.6.0 passed the keyword on to such a class, so that class still gets it.
+    """
     later = cls.__mro__[cls.__mro__.index(SimpleStateMachine) + 1 :]
     hooks = [attribute(one.__init_subclass__, "__func__") for one in later]
     return any("strict" in signature_of(hook).parameters for hook in hooks if hook)
@@ -306,7 +314,11 @@ def _initialize(machine: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> No
 def _arguments(
     cls: type[S], directory: Path, args: Sequence[Any], kwargs: dict[str, Any]
 ) -> Sequence[Any]:
-    """Put the directory first, unless the first parameter is, say, a dataclass's field."""
+    """Return the positional arguments for `__init__`, with the directory first if it takes one.
+
+    The directory is left out if the first parameter is meant for something else, such as a
+    dataclass's field with a default.
+    """
     first = next(iter([*signature_of(cls.__init__).parameters.values()][1:]), None)
     if first is None or first.kind > first.POSITIONAL_OR_KEYWORD or first.name in kwargs:
         return (directory, *args) if args else ()

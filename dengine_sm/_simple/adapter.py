@@ -1,4 +1,7 @@
-"""The twenty methods around an object that has four. A node holds this, and never the object."""
+"""Implements the whole `StateMachine` contract around an author's object with four methods.
+
+A node holds the adapter, and never the author's object.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ T = TypeVar("T")
 
 
 class Adapter(BaseStateMachine):
-    """A `StateMachine` for any thread. All that changes is in its runner."""
+    """A `StateMachine` that any thread may call; it passes the calls to the machine's thread.
+
+    The adapter has no state of its own. Everything that changes is in its `Runner`.
+    """
 
     has_key_value_commands: bool | None = False
 
@@ -57,7 +63,7 @@ class Adapter(BaseStateMachine):
             try:
                 runner.thread.call(runner.create_state)
             except BaseException:
-                with suppress(Exception):  # `close` may miss what `__init__` did not reach
+                with suppress(Exception):  # `close` may need attributes that `__init__` never set
                     self.stop()
                 raise
 
@@ -96,12 +102,12 @@ class Adapter(BaseStateMachine):
         raise QueryError(f"{self.runner.cls.__name__} has no method get: expected a query")
 
     def len(self) -> int:
-        """Return 0."""
+        """Return 0, because only a subclass of `SimpleStateMachine` can count its items."""
         self.runner.thread.require_running()
         return 0
 
     async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
-        """Call `save`; its place in the thread's queue pins the state (SNAP-1)."""
+        """Call `save`, which the machine's thread runs before any later chunk (SNAP-1)."""
         await self.runner.thread.run(partial(self.runner.save, new_snapshot_dir / "state"))
         return await in_thread(checksum_of, new_snapshot_dir)
 
@@ -115,7 +121,10 @@ class Adapter(BaseStateMachine):
 async def apply_timed(
     machine: StateMachine, chunk: Sequence[Entry]
 ) -> tuple[Sequence[ApplyResult], float]:
-    """Apply a chunk to any machine; also return the time, without the waits for its thread."""
+    """Apply a chunk to any machine; return the results, and the seconds that applying took.
+
+    For an `Adapter`, the time that the chunk has waited for the machine's thread does not count.
+    """
     if runner := machine.runner if isinstance(machine, Adapter) else None:
         runner.clock, runner.waited_s = time.perf_counter, 0.0
     began_s = time.perf_counter()
@@ -124,14 +133,20 @@ async def apply_timed(
 
 
 def command_began_s(machine: StateMachine) -> float:
-    """Return `perf_counter` at the latest command's start; 0 if a machine takes whole chunks."""
+    """Return the `perf_counter` time at which a machine began to apply its latest command.
+
+    The result is 0 for a machine that is no `Adapter`, because that applies whole chunks.
+    """
     return machine.runner.entry_began_s if isinstance(machine, Adapter) else 0.0
 
 
 def begin_query(
     handle_query: Any, query: bytes, reply: Reply, is_wanted: Callable[[], bool]
 ) -> None:
-    """Queue a query for the thread of a machine, given a method for which `has_thread` holds."""
+    """Queue a query for a machine's thread, which passes the outcome to `reply`.
+
+    `has_thread(handle_query)` must be true. The query is skipped if `is_wanted()` is false by then.
+    """
     runner = handle_query.__self__.runner
     runner.thread.begin(lambda: runner.answer(query) if is_wanted() else None, reply)
 
@@ -143,7 +158,11 @@ def loads_verified_copy(machine: object) -> bool:
 
 
 async def run_in_thread(handle_query: Any, read: Callable[[], T]) -> T:
-    """Read in the thread of such a machine. A cancelled read is skipped, or left to itself."""
+    """Run `read` in the thread of a machine for which `has_thread(handle_query)` is true.
+
+    If the caller is cancelled, a read that has not begun is skipped, and a running read is not
+    awaited.
+    """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[T] = loop.create_future()
 
@@ -156,5 +175,5 @@ async def run_in_thread(handle_query: Any, read: Callable[[], T]) -> T:
 
 
 def has_thread(handle_query: object) -> bool:
-    """Tell whether a machine's `handle_query` would only wait for the machine's thread."""
+    """Tell whether a `handle_query` is the adapter's, which only waits for the machine's thread."""
     return getattr(handle_query, "__func__", None) is Adapter.handle_query

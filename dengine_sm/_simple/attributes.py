@@ -40,13 +40,14 @@ def outline_of(machine: object, directory: Path) -> dict[str, object]:
         for name, value in attributes_of(machine).items()
         if isinstance(name, str) and not name.startswith("_")
         if not isinstance(getattr(cls, name, None), cached_property)
-        if not (isinstance(value, str) and str(directory) in value)  # each instance has its own
+        # The path of the directory differs between instances.
+        if not (isinstance(value, str) and str(directory) in value)
         if (outline := _outline(value)) is not _OTHER
     }
 
 
 def differences(saved: dict[str, object], machine: object) -> list[str]:
-    """Return the names in an outline that a machine lacks, or has with another value or length."""
+    """Return the attributes in a result of `outline_of` that a machine lacks or has changed."""
     found = []
     for name, expected in saved.items():
         try:

@@ -1,6 +1,7 @@
-"""Decides what a program has given, and returns a machine that has the twenty methods.
+"""Decides what kind of machine a program has given, and returns a whole `StateMachine` for it.
 
-The loader, `connect` and the kit get their machines here, so no other code meets an author's names.
+The loader, `connect` and the kit get their machines here, so no other code can mistake an author's
+own method for a method of the contract.
 """
 
 from __future__ import annotations
@@ -20,13 +21,17 @@ from dengine_sm.errors import ContractViolationError
 
 
 def construct(factory: Any, directory: Path, *options: object) -> StateMachine:
-    """Return the `StateMachine` of a factory. A plain class is not called before the start."""
+    """Return the `StateMachine` that a class or a function makes for a directory.
+
+    A class with only the four methods of `PlainStateMachine` gets an adapter, which creates the
+    object at each start.
+    """
     if cls := plain_class_of(factory):
         return PlainAdapter(cls, directory, with_keywords(cls, factory, *options))
     made = factory(directory, *options)
     if not is_plain_object(made):
         return cast("StateMachine", made)
-    sqlite.close_all(made)  # it only shows what the function returns
+    sqlite.close_all(made)  # this object was made only to learn its class
 
     def create(files: Path) -> object:
         if (machine := factory(files, *options)) is made:
@@ -50,7 +55,7 @@ def adapter_of(machine: Any) -> Any:
 
 
 def adapted(factory: Any) -> Callable[[Path], Any]:
-    """Return a factory whose machines have the twenty methods, and none of an author's."""
+    """Wrap a factory, so that it returns an adapter in place of an author's four-method object."""
     return partial(_create_adapted, factory)
 
 
@@ -64,7 +69,10 @@ def authors_object(machine: Any) -> Any:
 
 
 def entry_that_raised(machine: Any, error: BaseException) -> Entry | None:
-    """Return the `self.entry` of an `apply` that has raised; None if its class has no such name."""
+    """Return the entry at which the `apply` of a `SimpleStateMachine` has raised `error`.
+
+    The result is None for any other machine or error, and if the subclass has redefined `entry`.
+    """
     if not isinstance(machine, SubclassAdapter) or machine.runner.thread.failure is not error:
         return None
     has_entry = getattr(machine.runner.cls, "entry", None) is SimpleStateMachine.entry
@@ -72,14 +80,18 @@ def entry_that_raised(machine: Any, error: BaseException) -> Entry | None:
 
 
 def read_as_author(read: Callable[[Any], Any], machine: Any) -> Any:
-    """Call an author's function with the author's object, where that is safe."""
-    if isinstance(machine, PlainAdapter):  # a subclass's reads find the thread by themselves
+    """Call `read` with the object that holds a machine's state, and return the result.
+
+    For a `PlainAdapter`, the call runs in the machine's thread.
+    """
+    # The read methods of a `SimpleStateMachine` switch to the machine's thread by themselves.
+    if isinstance(machine, PlainAdapter):
         return machine.runner.thread.call(lambda: read(authors_object(machine)))
     return read(authors_object(machine))
 
 
 def is_plain_object(machine: object) -> bool:
-    """Tell whether an object has the four methods, and does not forward the twenty."""
+    """Tell whether an object has the four methods, and is no wrapper of a whole `StateMachine`."""
     has_twenty = hasattr(machine, "apply_chunk") and hasattr(machine, "last_applied")
     return not has_twenty and is_plain(type(machine))
 

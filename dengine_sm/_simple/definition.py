@@ -10,13 +10,13 @@ from dengine_sm.contract import BaseStateMachine
 from dengine_sm.errors import ContractViolationError
 
 METHODS = {"apply": "command", "query": "query", "save": "path", "load": "path"}
-"""With the name of the parameter of each."""
+"""The four methods that an author writes, each with the name of its parameter."""
 DECLARATIONS = frozenset(inspect.get_annotations(BaseStateMachine))
 SURVIVES_NOTHING = "survives: expected none, because every start rebuilds the state"
 
 
 def method_findings(cls: type, stubs: type) -> list[str]:
-    """Return what is wrong with the four methods; those of `stubs` count as missing."""
+    """Return the mistakes in a class's four methods; one inherited from `stubs` is missing."""
     findings = []
     for name, argument in METHODS.items():
         method, expected = getattr(cls, name, None), f"expected def {name}(self, {argument})"
@@ -33,7 +33,10 @@ def method_findings(cls: type, stubs: type) -> list[str]:
 
 
 def containers_in(members: Mapping[str, object]) -> dict[str, object]:
-    """Return the members of a class that would be one state for all machines, also after a stop."""
+    """Return the mutable containers among a class's members.
+
+    All instances would share such a container, and it would keep its content after a stop.
+    """
     return {
         name: value
         for name, value in members.items()

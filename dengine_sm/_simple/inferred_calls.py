@@ -1,6 +1,6 @@
 """Reads from bytecode what a method of a `SimpleStateMachine` uses.
 
-Released programs rely on this inference, so it is frozen. No plain class comes here.
+Released programs rely on this inference, so it is frozen. It is never applied to a plain class.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _FILLERS = ("EXTENDED_ARG", "PRECALL", "PUSH_NULL")
 
 
 def calls_inherited(method: object, others: Iterable[type], name: str) -> bool:
-    """Tell whether a method has `super().name`, or `Base.name` for one of some other classes."""
+    """Tell whether a method's code uses `super().name`, or `Base.name` for a class in `others`."""
     bases = {one.__name__ for one in others if hasattr(one, name)}
     for code in code_of(method):
         steps = [one for one in dis.get_instructions(code) if one.opname not in _FILLERS]

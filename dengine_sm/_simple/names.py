@@ -1,8 +1,8 @@
 """Keeps the author's names apart from the contract's, such as a cache's own `flush`.
 
-Only subclasses of `SimpleStateMachine` come here. The adapter has the contract's meaning of a name,
-and the machine has the author's. Released programs rely on the rule that tells an override from an
-author's own method, so that rule is frozen.
+This module handles only subclasses of `SimpleStateMachine`. Looked up on the adapter, a name has
+the contract's meaning; looked up on the machine, it has the author's meaning. Released programs
+rely on the rule that tells an override from an author's own method, so that rule is frozen.
 """
 
 from __future__ import annotations
@@ -31,33 +31,47 @@ _DECLARED = {**OPTIONAL_METHODS, **_REQUIRED, "get_multi": SupportsGetMany.get_m
 _ALWAYS_SHARED = {*_REQUIRED, "query", "handle_query"}
 VALUES = {"directory", "loaded_format"}
 _READS = {"query", "get", "get_many", "get_multi", "len", "scan_prefix"}
-"""A subclass writes these for the node, which calls them in the machine's thread."""
+"""The read methods that a subclass may write for the node, which calls them in the machine's
+thread.
+"""
 _COROUTINES = {"apply_chunk", "generate_snapshot_data", "apply_snapshot_from_file"}
 _UNMISTAKABLE = {*_COROUTINES, "settings_command", "limit_answers", "destroy_state"}
 _DISPENSABLE = {*_REQUIRED, "prepare"}
-"""The node needs no subclass's version of these, unless that is a read or unmistakable."""
+"""The methods of the contract for which the node does not need a subclass's version.
+
+An unmarked method with such a name counts as the author's own, unless the name is also in `_READS`
+or `_UNMISTAKABLE`.
+"""
 _WARNING = (
     "%s.%s has the name of a method of the contract. The node takes it for the machine's own, and "
     "does not call it. Rename it, or mark it with @typing.override (typing_extensions.override "
     "on Python 3.11) if the node should call it"
 )
 _NO_ANSWER = {"next_deadline": None, "times": (0, 0)}
-"""A node calls these unasked. It gets this value if the method turns out to be the author's own.
+"""The fallback results of two methods that a node calls by itself whenever a machine has them.
 
-`users` is not among them: after an error there, a server must not go on without a login.
+The node gets the fallback if the method turns out to be the author's own.
+
+`users` has no fallback, because after an error in it a server must not go on without a login.
 """
 _MISTAKEN = (
     "%s.%s has the name of a method of the contract, so the node calls it, but it %s. The node "
     "ignores that. Rename the method"
 )
 FORWARDERS: dict[str, object] = {}
-"""The base class's methods. They only call the adapter's, unless a program has patched them."""
+"""The original methods of `SimpleStateMachine` by name, which only forward to the adapter.
+
+A method of that class which differs from its entry here was patched by a program.
+"""
 
 logger = logging.getLogger("dengine_sm.node")
 
 
 class _NoDirectoryError(TypeError, AttributeError):
-    """A plain object lacks what a node gives. Until 0.6.0, creating one raised `TypeError`."""
+    """An object that was built without a directory has read an attribute that needs one.
+
+    The error is also a `TypeError`, because until 0.6.0 building such an object raised `TypeError`.
+    """
 
     def __str__(self) -> str:
         name = self.args[0]
@@ -68,11 +82,14 @@ class _NoDirectoryError(TypeError, AttributeError):
 
 
 class _SharedName:
-    """Takes the place of an attribute in a subclass.
+    """A descriptor for a name that both the contract and a `SimpleStateMachine` subclass may use.
+
+    It replaces the subclass's attribute. The machine's own code gets the author's value through
+    `__get__`, and the node gets the contract's through `of_node`.
 
     Args:
         cls: the subclass.
-        name: of the attribute.
+        name: the name of the attribute.
         for_node: the class whose attribute the node gets; None if it gets none.
     """
 
@@ -81,7 +98,8 @@ class _SharedName:
         self.own = vars(cls).get(name, _MISSING)
         first = next(filter(_is_defined, (_defined_in(one, name) for one in cls.__mro__)), None)
         self._storage: Any = first if inspect.isdatadescriptor(first) else None
-        """The author's slot or property."""
+        """The author's slot or property that stores the attribute; None if the class has neither.
+        """
         self._is_inherited = _is_ours(for_node)
         self._may_be_own = (
             name in _NO_ANSWER and for_node is not None and _is_guessed(cls, for_node, name)
@@ -120,7 +138,7 @@ class _SharedName:
         return _bound(self.own, machine, owner)
 
     def of_node(self, adapter: SubclassAdapter) -> Any:
-        """Return what the name means in the contract."""
+        """Return the attribute that the node gets under this name; the author's may differ."""
         name, cls, machine, runner = self._name, self._for_node, adapter.author, adapter.runner
         if name in runner.patches:
             return runner.patches[name]
@@ -155,7 +173,11 @@ class _SharedName:
 
 
 class SubclassAdapter(Adapter):
-    """Also has a subclass's overrides and declarations, and what a program assigns to it."""
+    """The adapter of a `SimpleStateMachine` subclass.
+
+    It gives the node the subclass's overrides and declarations, and the methods that a program has
+    assigned to the machine.
+    """
 
     runner: SubclassRunner
 
@@ -174,7 +196,10 @@ class SubclassAdapter(Adapter):
 
 
 class _Overridable:
-    """Hides a member of `Adapter`, because the subclass or a patch may have replaced it."""
+    """A descriptor that sends the lookup of an `Adapter` member to `SubclassAdapter.__getattr__`.
+
+    The author's subclass or a test's patch may have replaced the member.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -188,12 +213,16 @@ for _name in (*_REQUIRED, "handle_query", *DECLARATIONS):
 
 
 def share_names(machine: object, names: Iterable[str] = ()) -> None:
-    """Prepare the class of a new machine, unless that was done for an earlier one."""
+    """Put a `_SharedName` into a machine's class for each name that has none yet.
+
+    Without `names`, this covers all names of the contract that the class has.
+    """
     cls = type(machine)
     for name in sorted(names or {*_DECLARED, *_ALWAYS_SHARED, *VALUES}):
         owners = [one for one in cls.__mro__ if _is_defined(_defined_in(one, name))]
         if (owners or name in VALUES) and not isinstance(vars(cls).get(name), _SharedName):
-            # An override may call `super()`, so all that it overrides must be the node's too.
+            # An override may call `super()`, so it counts for the node only if every method that it
+            # overrides counts too.
             inherited = next((one for one in owners if _is_ours(one)), None)
             overrides = owners[: owners.index(inherited)] if inherited else owners
             while overrides and _is_for_node(machine, overrides[-1], name):
@@ -220,13 +249,15 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
         return True
     if name in VALUES:
         return False
-    # A read of the wrong form is left to the loader's warning, if the base class has none.
+    # A read method with a wrong signature is passed on, so that the loader warns of it, unless the
+    # base class has that method and can answer instead.
     if name in _DECLARED and mismatches(_DECLARED[name], _bound(method, machine, cls)):
         return name in _READS - _REQUIRED.keys()
     if name in _READS | _UNMISTAKABLE:
         return True
     used = _names_used(cls, name)
-    # Released programs rely on such a method, so it counts unless the machine may call it.
+    # Released programs rely on the node calling an unmarked optional method. So the method counts
+    # as an override, unless the machine's own code may call it.
     if name not in _DISPENSABLE and (
         _knows_contract(cls, owner, used) or not used & {name, "getattr"}
     ):
@@ -252,13 +283,19 @@ def _knows_contract(cls: type, owner: type, used: set[str]) -> bool:
 
 
 def _is_guessed(cls: type, owner: type, name: str) -> bool:
-    """Tell whether the node calls a method only because the machine does not seem to."""
+    """Tell whether the node takes a method for an override only because no other code calls it.
+
+    Such a method is not marked with `@override`, and its class shows no knowledge of the contract.
+    """
     is_marked = attribute(_defined_in(owner, name), "__override__")
     return not (is_marked or _knows_contract(cls, owner, _names_used(cls, name)))
 
 
 def _answer_if_fitting(runner: Runner, name: str, method: Callable[[], Any]) -> object:
-    """Call a method that may be the author's own; withhold an outcome that would stop the node."""
+    """Call a `next_deadline` or `times` that may be the author's own method, and return its result.
+
+    If it raises or returns a wrong type, which would stop the node, warn and return a fallback.
+    """
     try:
         answer = method()
     except Exception as exc:
@@ -266,7 +303,8 @@ def _answer_if_fitting(runner: Runner, name: str, method: Callable[[], Any]) -> 
     else:
         match name, answer:
             case "next_deadline", int() | float():
-                # `apply` gets no entry without data, so a deadline that has passed may never end.
+                # A deadline that has passed is hidden. The node would append entries without data
+                # for it, which `apply` never gets, so the deadline might never end.
                 return answer if answer > runner.elapsed_ms else None
             case "next_deadline", None:
                 return None

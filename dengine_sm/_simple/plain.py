@@ -36,22 +36,24 @@ def is_plain(cls: object) -> bool:
     has = partial(hasattr, cls)
     if has("__hosted__") or (has("apply_chunk") and (has("last_applied") or has("__getattr__"))):
         return False
-    if has("apply_chunk") or has("__getattr__"):  # it may be, or wrap, a machine of twenty methods
+    if has("apply_chunk") or has("__getattr__"):  # it may be, or wrap, a whole `StateMachine`
         return all(map(has, [*METHODS, "snapshot_format"]))
     return sum(map(has, METHODS)) >= 2
 
 
 def plain_class_of(factory: object) -> type | None:
-    """Return a factory that is a plain class, or the plain class of a `functools.partial`."""
+    """Return the `PlainStateMachine` class that a factory is, or wraps in a `partial`; or None."""
     cls: Any = factory.func if isinstance(factory, partial) else factory
     return cls if is_plain(cls) else None
 
 
 def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path], object]:
-    """Return a function of a directory that calls a plain class with the keywords that it gets.
+    """Return a function that takes a directory, and creates an object of a four-method class.
+
+    The class gets the keyword `directory` if it requires that, and `options` if there are any.
 
     Raises:
-        PluginError: the class cannot be called so.
+        PluginError: the class cannot be called with these keywords.
     """
     keywords = {"options": options[0]} if options else {}
     try:
@@ -74,7 +76,10 @@ def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path],
 
 
 def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
-    """Call a class; if its body has containers, `__init__` already has to see copies of them."""
+    """Create an object of a class, with its own copies of the containers in the class's body.
+
+    The copies are made before `__init__` runs, because `__init__` may already use them.
+    """
     containers = _containers_of(cls)
     if not containers or type(cls).__call__ is not type.__call__:
         return cls(*args, **kwargs)
@@ -96,11 +101,13 @@ def _containers_of(cls: type) -> dict[str, object]:
 
 
 class PlainAdapter(Adapter):
-    """Has the declarations of a plain class, and none of its other names.
+    """The adapter of a `PlainStateMachine` class.
+
+    It exposes the class's declarations, such as `snapshot_format`, and none of its other names.
 
     Args:
-        cls: is only checked now.
-        directory: private to the machine.
+        cls: the plain class, which is checked now, and is not called before the start.
+        directory: the machine's private directory.
         create: returns a new object of that class, given the directory for its files.
 
     Raises:
@@ -124,7 +131,7 @@ class PlainAdapter(Adapter):
 
 
 class _PlainRunner(Runner):
-    """Makes a new object at each start."""
+    """The runner of a `PlainStateMachine` class, which creates a new object at each start."""
 
     def __init__(self, cls: type, directory: Path, create: Callable[[Path], object]) -> None:
         super().__init__(cls, directory)
@@ -135,7 +142,7 @@ class _PlainRunner(Runner):
         self.machine = lambda: machine
         own, declared = getattr(machine, "__dict__", None), _declared_by(self.cls)
         findings = [
-            f"{name}: expected a class attribute"  # the node has read these before this start
+            f"{name}: expected a class attribute"  # the node reads it before the object exists
             for name in _DECLARATIONS
             if own and name in own and own[name] != declared.get(name)
         ]
@@ -156,7 +163,10 @@ class _PlainRunner(Runner):
 
 
 def _declared_by(cls: type) -> dict[str, Any]:
-    """Return the declarations of a class; a method with such a name is the author's own."""
+    """Return the class attributes that a node reads, such as `snapshot_format`.
+
+    A method with one of these names is the author's own, and is left out.
+    """
     found = {name: getattr(cls, name) for name in _DECLARATIONS if hasattr(cls, name)}
     return {name: value for name, value in found.items() if not callable(value)}
 

@@ -54,23 +54,30 @@ class Runner(ABC):
 
     Args:
         cls: the author's class.
-        directory: private to the machine.
+        directory: the machine's private directory.
     """
 
     def __init__(self, cls: type, directory: Path) -> None:
         self.cls, self.thread = cls, MachineThread(cls.__name__)
         self.machine: Callable[[], Any] = lambda: None
-        """Returns the author's object."""
+        """A function that returns the author's object, or None while there is none."""
         # Only this folder is ever deleted, whatever else the caller's directory holds.
         self._root = directory / "working-state"
         self.directory = self._root / "files"
         self.last, self.elapsed_ms = LogId.ZERO, 0
         self.clock: Callable[[], float] = lambda: 0.0
-        """Only a node sets a real one: the kit would blame the author for reading it (DET-2)."""
+        """The clock that times `apply`. It returns 0 unless a node has set a real clock.
+
+        Under the conformance kit, reading a real clock would be blamed on the author's code
+        (DET-2).
+        """
         self.apply_s = 0.0
         """How long the thread has worked on the latest chunk."""
         self.waited_s = 0.0
-        """The adapter adds the rest of each chunk's time: behind other calls, and for the GIL."""
+        """The seconds that chunks have waited for the machine's thread or for the GIL.
+
+        The adapter adds to this after each chunk, and `apply_timed` resets it.
+        """
         self.entry: Entry | None = None
         self.entry_began_s = 0.0
         """When the thread has begun to apply its latest entry."""
@@ -79,9 +86,11 @@ class Runner(ABC):
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
         self.saved: tuple[LogId, dict[str, object]] = LogId.ZERO, {}
-        """The last entry at the latest `save`, and the outline of the attributes then."""
+        """The last applied log id and the `outline_of` the author's object, as of the latest
+        `save`.
+        """
         self._not_state: set[str] = set()
-        """The attributes that the object had before its start."""
+        """The attributes that the author's object had before its start, which are not state."""
         self._slots = slots_of(cls)
 
     @abstractmethod
@@ -136,7 +145,9 @@ class Runner(ABC):
 
     def present_entry(self) -> Entry:
         """Return the entry that is being applied, with its format."""
-        if (entry := self.entry) is None:  # no snapshot holds it, so replicas would differ
+        # Outside `apply` there is no entry: no snapshot holds the last one, so replicas would
+        # differ.
+        if (entry := self.entry) is None:
             raise AttributeError("self.entry exists only in apply; keep what you need in the state")
         own = self.machine().snapshot_format
         return entry if entry.format else attrs.evolve(entry, format=own)
@@ -152,7 +163,9 @@ class Runner(ABC):
                 exc.add_note(f"while applying the entry {entry.log_id}")
                 self.thread.failure, self.failed_entry = exc, entry
                 if isinstance(exc, StorageError):
-                    self.thread.require_running()  # reports damage: the node must not reopen
+                    # This raises `CorruptionError`, so that the node rebuilds the state. After a
+                    # `StorageError` it would reopen a state that may hold half a command.
+                    self.thread.require_running()
                 raise
             finally:
                 self.entry = None
@@ -210,13 +223,16 @@ class Runner(ABC):
         self.saved = self.last, outline_of(self.machine(), self._root)
 
     def differences_from(self, original: Runner) -> list[str]:
-        """After `load`, return the attributes that are not as at the original's `save`."""
+        """Return the attributes that differ between this loaded object and the one that was saved.
+
+        `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
+        """
         last, outline = original.saved
         names = differences(outline, self.machine()) if last == self.last else ()
         return [name for name in names if name not in self._not_state]
 
     def report_differences(self, original: Runner) -> None:
-        """Warn of each of those attributes."""
+        """Warn of each attribute that differs between `original`'s `save` and this `load`."""
         for name in self.differences_from(original):
             arguments = self.cls.__name__, name, defined_at(self.machine(), "save")
             warn_once("dengine_sm.snapshots", _NOT_KEPT, *arguments, source=self.cls)
@@ -250,7 +266,11 @@ class Runner(ABC):
 
 
 def _copy_saved_file(snapshot: Path, checksum: bytes, copy: Path) -> None:
-    """Copy the file that has the checksum; a version on another base class chose its name."""
+    """Copy the snapshot's file that matches the checksum, or raise `SnapshotCorruptionError`.
+
+    The file is usually named `state`. An earlier version of the machine, which had another base
+    class, may have chosen another name.
+    """
     unverified = copy.with_name("loading")
     paths = filter(Path.is_file, snapshot.iterdir())
     try:

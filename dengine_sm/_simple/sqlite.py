@@ -38,14 +38,17 @@ def close_all(machine: object) -> None:
 
 
 def end_transactions(connections: Iterable[Connection], verb: str) -> None:
-    """Leave no transaction open: `save` would wait for it, or miss its changes."""
+    """Commit or roll back each open transaction, as `verb` says.
+
+    `save` would otherwise wait for the transaction, or miss its changes.
+    """
     for db in connections:
         try:
             if not db.in_transaction:
                 continue
         except db.ProgrammingError:  # it is closed
             continue
-        if getattr(db, "autocommit", None) is True:  # then the two methods do nothing
+        if getattr(db, "autocommit", None) is True:  # `commit` and `rollback` then do nothing
             db.execute(verb)
         else:
             getattr(db, verb)()
@@ -59,12 +62,14 @@ def checkpoint(connections: Iterable[Connection]) -> None:
 
 
 def files_of(db: Connection) -> list[Path]:
-    """Return the files that a connection has opened, as far as it tells."""
+    """Return the files that a connection has opened; none if it refuses to list them."""
     try:
         cursor = db.cursor()
         cursor.row_factory = None
         files = [Path(os.fsdecode(row[2])) for row in cursor.execute("PRAGMA database_list")]
-    except db.Error:  # it is closed, or has an authorizer, which could not be put back
+    # The connection is closed, or an authorizer forbids the query. The authorizer stays, because
+    # `sqlite3` offers no way to read it and put it back.
+    except db.Error:
         return []
     # A database in memory can have a name too.
     return [file for file in files if file.is_absolute() and file.exists()]

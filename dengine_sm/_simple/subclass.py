@@ -1,7 +1,8 @@
 """Runs a subclass of `SimpleStateMachine`, whose one object gets a new state at each start.
 
-Nothing is stored in the machine: its attributes are the author's, whose `save` may write all of
-`vars(self)`. So two tables have the rest, by the id of the machine, which need not be hashable.
+This package stores nothing in the machine: its attributes are the author's, whose `save` may write
+all of `vars(self)`. Two tables hold this package's data instead. They are keyed by `id(machine)`,
+because a machine need not be hashable.
 """
 
 from __future__ import annotations
@@ -20,17 +21,20 @@ from dengine_sm._simple.runner import Runner
 T = TypeVar("T")
 
 RUNNERS: dict[int, SubclassRunner] = {}
-"""For the machines whose class was called with a directory."""
+"""The runner of each machine whose class was called with a directory, by `id(machine)`."""
 _SUPPLIED: dict[int, dict[str, Any]] = {}
-"""For plain objects and copies: their `entry`, `directory` and `loaded_format`."""
+"""The `entry`, `directory` and `loaded_format` of each object without a runner, by its `id`.
+
+Such an object was built for a unit test, or is a copy of a machine.
+"""
 
 
 class SubclassRunner(Runner):
-    """The runner of one machine, for as long as that exists.
+    """The runner of one `SimpleStateMachine` object, which lives as long as that object.
 
     Args:
-        machine: has no state yet.
-        directory: the one that its class was called with.
+        machine: the author's object, which has no state yet.
+        directory: the directory with which the machine's class was called.
         init: gives a machine the empty state.
     """
 
@@ -43,7 +47,7 @@ class SubclassRunner(Runner):
 
     def _initialize(self) -> None:
         self._init(machine := self.machine())
-        # The node reads these before a start, and would miss them.
+        # The node reads declarations before the start, so it would miss those that `__init__` sets.
         if late := sorted(DECLARATIONS & vars(machine).keys() - self._not_state):
             raise violation(self.cls, *(f"{name}: expected a class attribute" for name in late))
 
@@ -58,14 +62,21 @@ class SubclassRunner(Runner):
 
 
 def runner_of(machine: object) -> SubclassRunner | None:
-    """Return the runner of a machine; that of a copy is the one whose thread uses it."""
+    """Return the runner of a machine, or None.
+
+    An object without a runner, such as a copy, gets the runner in whose thread the caller runs.
+    """
     return RUNNERS.get(id(machine)) or next(
         (one for one in [*RUNNERS.values()] if one.thread.is_current), None
     )
 
 
 def supplied_to(machine: object) -> dict[str, Any]:
-    """Return what a test or its original has given an object; the caller may add to that."""
+    """Return the `entry`, `directory` and `loaded_format` of an object without a runner.
+
+    A unit test has set them, or they come from the original of a copy. The caller may change the
+    dict.
+    """
     if id(machine) not in _SUPPLIED:
         _keep(_SUPPLIED, machine, {})
     return _SUPPLIED[id(machine)]

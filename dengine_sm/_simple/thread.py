@@ -18,12 +18,18 @@ from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
 
 T = TypeVar("T")
 Reply: TypeAlias = Callable[[Any], object]
-"""Gets what a function has returned or raised. It must neither block nor raise."""
+"""A callback that gets what a queued function returned or raised; it must not block or raise."""
 OWNER = ContextVar[object]("owner", default=None)
-"""Identifies the host of the machines that are started in this context; `connect` sets it."""
+"""Identifies the primary worker that starts machines in this context; `connect` sets it.
+
+With it, `connect` refuses a machine's call to its own node, which would wait for itself.
+"""
 
 _BRIEF_S = 0.001
-"""Our own event loops block so long for an outcome: waking a loop costs more than most calls."""
+"""How long an event loop of this package blocks for the outcome of a call before it awaits it.
+
+Waking an event loop from another thread costs more than most calls.
+"""
 
 
 class _Current(threading.local):
@@ -38,7 +44,7 @@ class MachineThread:
     """Runs functions in order. Unlike an executor, it still works while the process exits.
 
     Args:
-        name: of the machine, for errors.
+        name: the machine's name, for error messages.
     """
 
     def __init__(self, name: str) -> None:
@@ -46,15 +52,19 @@ class MachineThread:
         self._thread: threading.Thread | None = None
         self.is_started = False
         self.failure: BaseException | None = None
-        """Ends all calls until the next start: the state may hold half a command (APPLY-3)."""
+        """The exception that `apply` has raised, or None.
+
+        While it is set, all calls are refused until the next start, because the state may hold half
+        a command (APPLY-3).
+        """
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller runs in this thread."""
+        """Whether the caller runs in the machine's thread."""
         return threading.current_thread() is self._thread
 
     def start(self) -> None:
-        """Accept calls."""
+        """Start the thread, and accept calls."""
         self._calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]
         self._calls = queue.SimpleQueue()
         self._thread = threading.Thread(
@@ -67,8 +77,8 @@ class MachineThread:
         self.is_started = True
 
     def stop(self, last: Callable[[], object]) -> None:
-        """Refuse the calls that wait, and run a last function."""
-        with self._lock:  # no call is queued after the last one
+        """Refuse the calls that are still queued, run `last` in the thread, and end the thread."""
+        with self._lock:  # so that no other call is queued after `last`
             was_started, self.is_started = self.is_started, False
         if was_started and (thread := self._thread):
             outcomes: list[object] = []
@@ -106,10 +116,15 @@ class MachineThread:
         return _result(outcomes.get())
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Wait for the thread, also when cancelled: the caller may delete its files (SNAP-5)."""
+        """Run a function in the machine's thread, and await its result.
+
+        A cancelled caller still waits for the function to end, because the caller may next delete
+        the files that the function uses (SNAP-5).
+        """
         loop = asyncio.get_running_loop()
         outcomes: queue.SimpleQueue[T] = queue.SimpleQueue()
-        # Under gevent, a request could fork during the wait, and its child would end the turn.
+        # Under gevent the loop must not block. Another greenlet could fork during the wait, and the
+        # child would then finish this turn of the event loop too.
         may_block = is_own_thread() and not is_patched()
         done, is_awaited = asyncio.Event(), not may_block
 
@@ -121,7 +136,9 @@ class MachineThread:
 
         self.begin(function, reply)
         if may_block:
-            with suppress(queue.Empty):  # put back, because the outcome may be this very error
+            # The outcome is put back, and not raised here, because it may itself be a
+            # `queue.Empty`.
+            with suppress(queue.Empty):
                 outcomes.put(outcomes.get(timeout=_BRIEF_S))
             is_awaited = True  # before the check, so that a later reply wakes the loop
             if not outcomes.empty():
@@ -139,7 +156,9 @@ class MachineThread:
     ) -> None:
         pid, current.owner = os.getpid(), owner
         while call := calls.get():
-            if is_patched():  # otherwise the kit would blame `apply` for reading the pid (DET-2)
+            # The pid is read only under gevent, where a forked child has a copy of this thread.
+            # Otherwise the kit would blame `apply` for reading the pid (DET-2).
+            if is_patched():
                 stay_in(pid)
             try:
                 outcome = call[0]()
