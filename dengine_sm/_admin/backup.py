@@ -1,4 +1,4 @@
-"""The backups of a stopped node; `Node.backup` makes one of a running node."""
+"""Backs up a stopped node; `Node.backup` backs up a running node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
     """Yield a backup from a node that runs on a temporary copy, so that the original is only read.
 
     Args:
-        config: of the stopped node.
+        config: the configuration of the stopped node.
         machine: as for `NodeBuilder.state_machine`.
     """
     source = NodeBuilder(config).state_machine(machine).source()
@@ -67,7 +67,8 @@ def _copy_directory(directory: DataDirectory, target: Path) -> None:
             folders += [directory.path / name for name in names]
         else:
             (target / "snapshots").mkdir()
-            for path in SnapshotStore(directory.snapshots).paths():  # a node deletes no links
+            # Links are enough, because the node on the copy never deletes a linked snapshot.
+            for path in SnapshotStore(directory.snapshots).paths():
                 (target / "snapshots" / path.name).symlink_to(path.absolute())
         if (directory.path / "STATE").is_file():
             shutil.copyfile(directory.path / "STATE", target / "STATE")
@@ -77,7 +78,7 @@ def _copy_directory(directory: DataDirectory, target: Path) -> None:
 
 
 def keep_backup_of(data_dir: Path, section: BackupSection) -> tuple[str, int]:
-    """Lock a moved directory, and call `keep_backup`."""
+    """Lock a data directory that was moved, and let it keep its continuous backup."""
     if section.is_off:
         raise ConfigError("backup.target: is 'off', so the next start would end the backup")
     with closing(DataDirectory(data_dir)) as directory:

@@ -2,7 +2,7 @@
 
 The file `MOVED` keeps nodes out of a directory whose data is elsewhere, or not complete yet. Its
 first line tells them why. Its second line is JSON, by which a repeated move finds where it stopped.
-A shared log whose data has moved is sealed instead.
+A shared log whose data has moved is sealed instead: it gets a last record that no node reads past.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from dengine_sm.node._directory import MOVED, DataDirectory, hand_to_owner
 from dengine_sm.snapshots import PublishedSnapshot
 
 _FADE_S = 8.0
-"""Longer than a node that has stopped still counts as live."""
+"""How long a move waits for a shared log's nodes to go; a stopped node is listed for less time."""
 _FILLED = "log", "snapshots", "STATE"
 
 
@@ -39,7 +39,7 @@ def to_log(
     """Seed a new shared log with a directory; return the position, and the name of the log.
 
     Args:
-        data_dir: has the log `embedded`.
+        data_dir: a data directory with the log `embedded`.
         config: names the shared log.
         scratch: an empty directory.
         take: returns a snapshot of all that the directory has.
@@ -48,7 +48,7 @@ def to_log(
         DEngineError: the directory is in use, the log has data, or the move is not complete.
     """
     with closing(DataDirectory(data_dir)) as directory:
-        directory.open_to_read()  # keeps nodes out until the note does
+        directory.open_to_read()  # this lock keeps nodes out until the file `MOVED` does
         source = InDirectory(data_dir, is_copied=True)
         end, noted = range_of(source, None, None).last.index, _note_in(data_dir)
         # The snapshot comes first, so that a directory that cannot be read creates no log.
@@ -69,7 +69,8 @@ def to_log(
                 raise CommitLogError(f"{name} has data, expected a new log; nothing was changed")
             _require_no_nodes(log)
             log.reserve()
-        # The note precedes the seed, so that the two places never accept writes at the same time.
+        # `MOVED` is written before the seed, so that the directory and the log never accept writes
+        # at the same time.
         last, checksum = snapshot.metadata.last_included, snapshot.metadata.checksum.hex()
         reason = (
             f"its data is moved to {name}: connect to that URL. If 'dengine-sm move' has not "
@@ -84,7 +85,10 @@ def to_log(
 
 
 def _verify_seed(log: OnServers, checksum: str, sent: PublishedSnapshot | None = None) -> None:
-    """Download the first snapshot, unless nodes have replaced it, and compare it."""
+    """Download the snapshot that has seeded a log, and compare it with what was sent.
+
+    Nothing is compared if the log's nodes have already replaced that snapshot.
+    """
     if log.origin is None:
         raise SnapshotError(f"{log.name} has lost the snapshot that was moved there")
     if stored := log.snapshot(log.origin):
@@ -98,10 +102,10 @@ def _verify_seed(log: OnServers, checksum: str, sent: PublishedSnapshot | None =
 def to_directory(
     config: NodeConfig, data_dir: Path, scratch: Path, report: Callable[[int], object]
 ) -> tuple[LogRange, str]:
-    """Fill a directory with the retained history of a shared log, and seal the log.
+    """Fill a directory with the retained history of a shared log, and end that log for good.
 
     Returns:
-        That history, and the name of the log.
+        The history that was copied, and the name of the log.
 
     Raises:
         DEngineError: the log is in use, the directory has data, or the move is not complete.
@@ -118,13 +122,15 @@ def to_directory(
         staged = data_dir / "move.tmp"
         with storage_errors(data_dir, "fill"):
             (data_dir / "STATE").unlink(missing_ok=True)
-            for path in (staged, directory.log, directory.snapshots):  # of an interrupted move
+            # An interrupted move may have left these directories.
+            for path in (staged, directory.log, directory.snapshots):
                 remove_directory(path)
             log_range = range_of(log, OLDEST, None)
             restore_range(log_range, staged, "", report)
             _verify_copy(staged, log_range)
-            # The seal is final, so it waits for a sound copy. It precedes the deletion of the note,
-            # so that the two places never accept writes at the same time.
+            # Sealing the log cannot be undone, so it waits until the copy is verified. It comes
+            # before the deletion of `MOVED`, so that the directory and the log never accept writes
+            # at the same time.
             _require_unused(log, log_range)
             log.seal()
             _require_unused(log, log_range)  # a write may have come just before the seal
@@ -173,7 +179,7 @@ def _note(data_dir: Path, reason: str, **facts: object) -> None:
 
 
 def _note_in(data_dir: Path) -> dict[str, Any] | None:
-    """Return the facts of the note; None if there is no note."""
+    """Return the JSON in the file `MOVED`: None without that file, and `{}` if it is damaged."""
     if not (path := data_dir / MOVED).exists():
         return None
     with suppress(StorageError, ValueError, IndexError):

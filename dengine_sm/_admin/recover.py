@@ -61,17 +61,18 @@ class Survey:
     log: str
     """The log's problem; empty if it is sound."""
     from_log: LogId | str
-    """Where snapshots and log lead, up to the first damage; or why nowhere."""
+    """The last entry that the snapshots and the log reach before any damage, or why there is none.
+    """
     from_state: LogId | str
-    """Where the stored state is; or why it cannot be used."""
+    """The last entry that the stored state has applied, or why that state cannot be used."""
 
 
 async def survey(config: NodeConfig, machine: Any = None) -> Survey:
-    """Find out what can be had from a data directory; nothing in it is changed.
+    """Find out what can be recovered from a data directory; nothing in it is changed.
 
     Args:
-        config: of the node.
-        machine: as for `NodeBuilder.state_machine`; the backend of the configuration without it.
+        config: the configuration of the node.
+        machine: as for `NodeBuilder.state_machine`; None for the configured backend.
 
     Raises:
         StorageError: a node is running in it, or it cannot be read.
@@ -142,7 +143,8 @@ async def _recover(
         times = read_times() if read_times else (0, 0)
     finally:
         await in_thread(found.stop)
-    # While STATES still names the replay's state: its data on a server would be left behind.
+    # The replayed state is discarded while the file STATES still lists it. Otherwise its data on a
+    # server would be left behind.
     await in_thread(directory.discard_others, source.discard)
     aside = directory.path / f"before-recovery-{datetime.now():%Y%m%d-%H%M%S-%f}"
     published = store.publish(written, metadata, sessions.pack()).directory
@@ -153,7 +155,10 @@ async def _recover(
 
 
 def _move_aside(directory: DataDirectory, published: Path, aside: Path) -> None:
-    """Move the node's own files; those on another volume stay there, in a directory so named."""
+    """Move the node's old log, snapshots and states into the directory `aside`.
+
+    Files on another volume stay on that volume, in a directory with the same name as `aside`.
+    """
     snapshots = [path for path in SnapshotStore(directory.snapshots).paths() if path != published]
     # The other snapshots go before the log: a repeated recovery would choose a newer one.
     # SYNCED goes before the segments: without it, no node starts on the rest of the log.
@@ -242,7 +247,8 @@ async def _from_state(
     except CorruptionError as exc:
         if work is not directory or not is_in_files:
             raise
-        # An engine may distrust files that were only touched. The survey has checked a copy, too.
+        # An engine may refuse files whose times have changed, although their content is sound. So
+        # try a copy, which is also what `survey` has opened.
         logger.warning("checking a copy of the state, since it does not open: %s", exc)
         (copy := await in_thread(directory.new_state, source.discard)).rmdir()
         await in_thread(copy_files, path, copy)

@@ -1,7 +1,8 @@
 """Replays the retained log with a custom machine's code, and compares the recorded answers.
 
-A shared log has the checksums that its hosts have told, each of about a second of commands. A
-data directory has a note for each of its latest entries. Both are only read.
+A shared log has checksums of the answers that its hosts have reported, each for about a second of
+commands. A data directory has a note with the checksum of the answer for each of its latest
+entries. The replay changes neither the log nor the directory.
 """
 
 from __future__ import annotations
@@ -54,19 +55,21 @@ class Replayed:
 
     replayed: int = 0
     without_value: int = 0
-    """The commands that the code has accepted without an answer, which shows no changed rule."""
+    """The commands that the code has accepted without an answer; they cannot show a changed rule.
+    """
     compared: int = 0
     """The commands with a value or a rejection whose answer is recorded."""
     has_compared_value: bool = False
     """Whether a compared command was accepted; equal rejections alone show too little."""
     difference: Told | None = None
-    """The first answers that differ. Their `node` is empty for the notes of a directory."""
+    """The first recorded answers that differ from the replay's; `node` is empty for a directory."""
     next_snapshot: int = 0
-    """The index of the first retained snapshot after that difference; 0 if there is none."""
+    """The index of the first retained snapshot after `difference`; 0 if there is none."""
     failure: str = ""
-    """What the code has raised, which has ended the replay."""
+    """A description of the exception with which the machine's code has ended the replay, if any."""
     other_version: str = ""
-    """The version of the data, if its commands are not those of the code."""
+    """The version that wrote the data, if the code does not have the same commands as that version.
+    """
 
 
 def replay_answers(
@@ -75,11 +78,13 @@ def replay_answers(
     since: Moment | None,
     report: Callable[[int], object],
 ) -> Replayed:
-    """Replay in a temporary directory; not in a running event loop.
+    """Replay the retained log in a temporary directory, and compare the answers.
+
+    This must not be called in a running event loop.
 
     Args:
         where: a data directory, in use or not, or the configuration of a shared log.
-        source: the code.
+        source: constructs the machine whose code is tested.
         since: the first command to compare; the replay begins at the last snapshot up to there.
         report: gets the size of the commands that were replayed.
 
@@ -120,13 +125,17 @@ class _Replay:
         self._since, self._found = since or Moment(0), Replayed()
         self._snapshot_at = cache(history.snapshot)
         self._first_format = cache(partial(first_format, history))
-        """Finding the format of the empty state may read the whole log."""
+        """Returns the format at the log's first entry; cached, because it may read the whole log.
+        """
         self._may_omit = Capabilities.of(source.sample(), source.name).limit_answers is not None
         self._comparison = AnswerComparison(not self._may_omit, self._note_range)
         self._skipped_to = 0
-        """The last entry before `since`."""
+        """The log index of the last entry before `since`; later entries are compared."""
         self._compared = bytearray()
-        """The `_kind_of` each entry from `since` on; several hosts may have told of one."""
+        """For each entry from `since` on, the `_kind_of` its compared answer, or `_NOTHING`.
+
+        A counter would not do, because several hosts may have reported the same entry.
+        """
 
     def run(self, scratch: Path, report: Callable[[int], object]) -> Replayed:
         found, starts = self._found, self._history.starts()
@@ -160,7 +169,10 @@ class _Replay:
         return found
 
     def _first_start(self, starts: list[LogId]) -> LogId | None:
-        """Return the state to begin with; None if no retained one has the code's commands."""
+        """Return the log id of the snapshot at which the replay begins, or `ZERO` for none.
+
+        The result is None if every retained snapshot is of a version with other commands.
+        """
         if not starts:
             raise StorageError(NO_START)
         if not self._has_own_commands(starts[-1]):
@@ -178,7 +190,8 @@ class _Replay:
             count = bisect_right(starts, self._since.index or 0, key=lambda one: one.index)
         else:
             count = bisect_right(starts, time_ms, key=self._history.time_at)
-        # Versions only rise, and a shared log has to download a snapshot to tell its format.
+        # A binary search works because versions only rise. It saves downloads: a shared log has to
+        # download a snapshot to tell its format.
         return starts[bisect_left(starts, True, max(0, count - 1), key=self._has_own_commands)]
 
     def _format_at(self, start: LogId) -> str:
@@ -227,7 +240,7 @@ class _Replay:
 
 
 def _kind_of(checksum: int) -> int:
-    """Return what the checksum of an answer compares."""
+    """Classify an answer by its checksum: nothing to compare, a rejection, or a value."""
     return {NO_COMMAND: _NOTHING, NO_VALUE: _NOTHING, REJECTED: _REJECTION}.get(checksum, _VALUE)
 
 
@@ -239,12 +252,12 @@ def _started(source: MachineSource, directory: Path) -> Iterator[StateMachine]:
     try:
         yield machine
     finally:
-        with suppress(Exception):  # it is deleted next
+        with suppress(Exception):  # the machine's directory is deleted next
             machine.stop()
 
 
 async def _load(machine: StateMachine, name: str, snapshot: PublishedSnapshot, copy: Path) -> None:
-    """Install a copy, because a machine may add or change files, as SQLite does."""
+    """Install a copy of a snapshot, because a machine may add or change files, as SQLite does."""
     make_directory(copy)
     snapshot.copy_to(copy)
     try:

@@ -31,7 +31,7 @@ from dengine_sm.snapshots import ByteStream, PublishedSnapshot, SnapshotStore, d
 
 @attrs.define
 class Installer:
-    """Tries snapshots in temporary directories, and records what it has done."""
+    """Tests snapshots by installing them in temporary directories, and records the outcome."""
 
     source: MachineSource
     installed: set[int] = attrs.field(factory=set)
@@ -118,7 +118,7 @@ def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
     names = {path.name for path in log.glob("*") if not is_clutter(path.name)}
     if not names or "SYNCED" in names or segment_paths(log):
         yield _verify_log(log, newest)
-    elif "NODE" not in names:  # with it, the entries are on the servers of a shared log
+    elif "NODE" not in names:  # the file NODE shows that the entries are in a shared log
         yield Finding(
             log, None, f"{log}: not verified: an unknown kind of log, with {min(names)!r}"
         )
@@ -159,7 +159,7 @@ def _verify_log(path: Path, snapshot: LogId) -> Finding:
 
 @attrs.define
 class Verified:
-    """The result of a check."""
+    """The result of verifying one branch of a continuous backup."""
 
     name: str
     branch: int

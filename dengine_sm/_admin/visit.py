@@ -1,6 +1,7 @@
 """Runs a temporary node, for an operator whose computer runs none on the data.
 
-The node needs the class, from `--machine` or a configuration file that names the backend, here:
+In these cases, the node needs the machine's class, from `--machine` or from a configuration file
+that names the backend:
 
 - `call` and `query` run the code that they are given. A strict machine refuses commands from edited
   code. While a timer is due and no service runs, `call` refuses a command, because the timer has to
@@ -34,11 +35,11 @@ from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
 
 VISITOR = "visitor"
-"""Names the directory of such a node, and so is a part of the node's name."""
+"""The name of a temporary node's directory, which also becomes a part of the node's name."""
 
 
 def machine_for(format: str) -> Any:
-    """Return what runs the data of a format without the user's code; None if nothing does."""
+    """Return a machine that runs data of a format without the user's code, or None."""
     if (data_name := data_name_in(format)) is not None:
         from dengine_sm.application._without_code import stand_in
 
@@ -70,9 +71,10 @@ async def visiting(
 
 
 def visiting_in_place(config: NodeConfig, machine: Any) -> Node:
-    """Return such a node in the directory of a stopped one.
+    """Return a temporary node that runs in the directory of a stopped node.
 
-    It keeps all history, except in a purge, and the backup that the directory remembers.
+    The node deploys nothing, and runs no timers or tasks. It deletes history only in a purge, and
+    continues the backup that the directory remembers.
     """
     remembered = read_note(config.node.data_dir).target
     has_its_secret = HIDDEN in remembered and masked(config.backup.target) == remembered
