@@ -36,16 +36,16 @@ class EarlierBackup(Protocol):
     """Reads the `.dsnap` files of release d706cf8."""
 
     def check_backup(self, stream: ByteStream) -> SnapshotMetadata:
-        """Compare one with its checksums."""
+        """Compare a `.dsnap` file with its checksums."""
 
     def convert_backup(
         self, stream: ByteStream, store: SnapshotStore, now_ms: int
     ) -> PublishedSnapshot:
-        """Publish one in a store; the remaining TTLs count from `now_ms`."""
+        """Publish a `.dsnap` file as a snapshot; the remaining TTLs count from `now_ms`."""
 
 
 class _Backup:
-    """A stream whose first bytes have been looked at."""
+    """Detects a backup's format from its first bytes, and still reads the stream from its start."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
@@ -63,7 +63,7 @@ class _Backup:
 def open_backup(
     file: Path, opener: Callable[[Path], AbstractContextManager[ByteStream]] = FileIO
 ) -> Iterator[ByteStream]:
-    """Open a backup; errors in the block name the file."""
+    """Open a backup file, and add its path to the errors that the `with` block raises."""
     with storage_errors(file, "read"), opener(file) as stream:
         try:
             yield stream
@@ -85,7 +85,10 @@ def check_archive(backup: ByteStream) -> SnapshotMetadata:
 
 
 def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
-    """Publish whatever `restore` reads in a new store; warn of what could not be taken over."""
+    """Publish a backup of any supported format as a snapshot in a new store in `directory`.
+
+    A warning is logged for each part of an etcd snapshot that could not be imported.
+    """
     backup, store = _Backup(stream), SnapshotStore(directory)
     store.open()
     if backup.is_dsnap:

@@ -1,8 +1,8 @@
-"""Reads and writes the database files of bbolt, the engine of etcd: what its snapshots are.
+"""Reads and writes the database files of bbolt, etcd's engine; etcd's snapshots are such files.
 
-The file has pages, of 4 KiB if written here: two with the root, then B+ trees. A page that is too
-long continues on the next ones. Numbers are little-endian. A snapshot ends with a checksum, and its
-values are protobuf messages.
+A file consists of pages, which have 4 KiB if this module writes them. Two meta pages name the root
+page, and the other pages form B+ trees. A page that is too long continues on the next pages.
+Numbers are little-endian. A snapshot ends with a checksum, and its values are protobuf messages.
 """
 
 from __future__ import annotations
@@ -23,16 +23,20 @@ MAGIC_AT = 16
 
 _PAGE_BYTES = 4096
 _PAGE = Struct("<QHHI")
-"""Number, kind, number of elements, further pages."""
+"""A page's header: its number, its kind, its number of elements, and its overflow pages."""
 _BRANCH, _LEAF, _META = 1, 2, 4
 _LEAF_ELEMENT = Struct("<IIII")
-"""Whether it is a bucket, offset of the key, sizes of key and value."""
+"""An element of a leaf page: whether it is a bucket, the key's offset, and key and value sizes."""
 _BRANCH_ELEMENT = Struct("<IIQ")
-"""Offset and size of the key, number of the page."""
+"""An element of a branch page: the offset and the size of its key, and the child page's number."""
 _BUCKET = Struct("<QQ")
-"""Number of the root page, and a counter."""
+"""A bucket's header: the number of its root page, and its sequence counter."""
 _ROOT = Struct("<4sIIIQQQQQ")
-"""Magic, version, page size, flags, root page, counter, free list, pages, transaction."""
+"""The body of a meta page.
+
+Its fields are the magic number, the version, the page size, the flags, the root page, a sequence
+counter, the free list's page, the number of pages, and the transaction id.
+"""
 _VERSION = 2
 _NO_FREE_PAGES = (1 << 64) - 1
 _SHA256_BYTES = 32
@@ -41,7 +45,7 @@ Pair = tuple[bytes, bytes]
 
 
 class Database:
-    """The buckets of a snapshot.
+    """Reads the buckets, which are bbolt's named key-value maps, from a snapshot of etcd.
 
     Raises:
         ValueError: the checksum is missing or wrong, or the file has another version.
@@ -63,7 +67,7 @@ class Database:
         self._buckets = dict(self._walk(data, root * self._page_bytes))
 
     def has(self, name: bytes) -> bool:
-        """Tell whether there is such a bucket."""
+        """Tell whether the database has a bucket of this name."""
         return name in self._buckets
 
     def bucket(self, name: bytes) -> Iterator[Pair]:
@@ -106,12 +110,12 @@ class Message:
             self._fields[field.field_number].append(field.data)
 
     def number(self, field: int) -> int:
-        """Return an int64."""
+        """Return a field as an int64; 0 if the message does not have it."""
         value: int = (self._fields[field] or [0])[-1]
         return value - (1 << 64) if value >> 63 else value
 
     def data(self, field: int) -> bytes:
-        """Return a byte string."""
+        """Return a field as a byte string; empty if the message does not have it."""
         return (self.repeated(field) or [b""])[-1]
 
     def repeated(self, field: int) -> list[bytes]:
@@ -126,7 +130,7 @@ def database(buckets: Mapping[bytes, Iterable[Pair]]) -> bytes:
     for name, pairs in buckets.items():
         roots.append((name, _BUCKET.pack(_add_tree(pages, pairs, is_bucket=False), 0)))
     root = _add_tree(pages, roots, is_bucket=True)
-    for number in (0, 1):  # the one with the higher transaction counts
+    for number in (0, 1):  # bbolt uses the meta page with the higher transaction id
         body = _ROOT.pack(
             MAGIC, _VERSION, _PAGE_BYTES, 0, root, 0, _NO_FREE_PAGES, len(pages), number
         )
@@ -154,7 +158,10 @@ def _add_tree(pages: list[bytes], pairs: Iterable[Pair], *, is_bucket: bool) -> 
 
 
 def _groups(pairs: Iterable[Pair], element_bytes: int) -> Iterator[list[Pair]]:
-    """Split pairs into pages, of two at least; yield an empty one if there is nothing."""
+    """Split key-value pairs into groups that each fill a page; no pairs give one empty group.
+
+    Each group but the last has at least two pairs, even if they overflow the page.
+    """
     group: list[Pair] = []
     size = _PAGE.size
     for key, value in pairs:
@@ -168,7 +175,10 @@ def _groups(pairs: Iterable[Pair], element_bytes: int) -> Iterator[list[Pair]]:
 
 
 def _body(element: Struct, fields: Sequence[tuple[int, ...]], data: Sequence[bytes]) -> bytes:
-    """Return elements and their data; offsets count from the element."""
+    """Return a page's body: the packed elements, and then their keys and values.
+
+    Each element has the offset of its data, counted from the element's own position.
+    """
     packed = []
     offset = len(fields) * element.size
     for one, piece in zip(fields, data, strict=True):
@@ -184,7 +194,8 @@ def _add(pages: list[bytes], kind: int, count: int, body: bytes) -> int:
     number = len(pages)
     page = _page(number, kind, count, body)
     pages.append(page)
-    pages.extend([b""] * (len(page) // _PAGE_BYTES - 1))  # part of the first one
+    # Empty items stand for the overflow pages, whose bytes are already in `page`.
+    pages.extend([b""] * (len(page) // _PAGE_BYTES - 1))
     return number
 
 

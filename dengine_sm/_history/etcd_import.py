@@ -39,12 +39,15 @@ from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, blocks_of, read_rows
 from dengine_sm.users import UNUSABLE_PASSWORD, Permission, User, Users
 
 _NO_KEY = b"\0"
-"""Outside every range of users' keys. Each kept revision needs a record, also without a change."""
+"""A stored key outside every range of users' keys.
+
+Each retained revision needs a record in the history, so a revision without a change gets this key.
+"""
 _MAX_REVISION = 1 << 62
 
 
 def _write(directory: Path, state: State, rows: Iterable[tuple[bytes, bytes]]) -> SnapshotMetadata:
-    """Write the bookkeeping and the other rows, which are in key order."""
+    """Write a key-value snapshot of the row `STATE` and the other `rows`, given in key order."""
     blocks = map(encode, blocks_of(heapq.merge([(STATE, state.pack())], rows)))
     checksum = write_block_stream(directory / SNAPSHOT_FILE, blocks, threading.Event())
     return SnapshotMetadata(state.last_applied, checksum, KEY_VALUE_FORMAT)
@@ -70,10 +73,10 @@ def bump(
 ) -> SnapshotMetadata:
     """Copy a snapshot with its revision raised, and all earlier revisions compacted.
 
-    With `is_entry`, that counts as one more entry, so no node takes the original for the copy.
+    With `is_entry`, the copy's log index is one higher, so no node takes the original for the copy.
 
     Raises:
-        ConfigError: it has no revisions, or the new one is too high.
+        ConfigError: the snapshot has no revisions, or the new revision is too high.
     """
     if format != KEY_VALUE_FORMAT:
         text = f"cannot bump the revision of {format!r}: only {KEY_VALUE_FORMAT!r} has revisions"
@@ -161,7 +164,8 @@ def _add_leases(database: Database, state: State, rows: dict[bytes, bytes]) -> l
         if (number := message.number(1)) <= 0:
             raise ValueError(f"a lease has the id {number}, expected a positive one; revoke it")
         ttl_ms = message.number(2) * 1000
-        deadline_ms = message.number(3) * 1000 or ttl_ms  # only etcd's checkpoints store the rest
+        # etcd stores the remaining TTL only at its lease checkpoints.
+        deadline_ms = message.number(3) * 1000 or ttl_ms
         rows[LEASE + lease_bytes(number)] = encode([ttl_ms, deadline_ms])
         rows[DEADLINES.key(deadline_ms, lease_bytes(number))] = b""
         state.leases += 1

@@ -21,12 +21,14 @@ def open_source(
     *,
     is_copied: bool = False,
 ) -> Iterator[Source]:
-    """Yield a history, and change nothing there; not in a running event loop.
+    """Yield a `Source` that reads the history at a location, and changes nothing there.
+
+    This must not be called in a running event loop.
 
     Args:
         where: a data directory, in use or not; a backup; or a node's configuration, with any log.
-        scratch: for downloaded and unpacked files.
-        branch: of a continuous backup; None for the current one.
+        scratch: a directory for downloaded and unpacked files.
+        branch: the branch of a continuous backup; None for the current branch.
         is_copied: see `InDirectory`.
     """
     if isinstance(where, NodeConfig):

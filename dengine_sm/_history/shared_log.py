@@ -44,7 +44,7 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0
 _COMPARED_SNAPSHOTS = 8
-"""How far back a divergence is looked for; a node remembers as many comparisons."""
+"""How many snapshots back a divergence is looked for; a node remembers as many comparisons."""
 
 
 @contextmanager
@@ -56,9 +56,10 @@ def on_servers(
     may_be_filling: bool = False,
     only_reads: bool = False,
 ) -> Iterator[OnServers]:
-    """Yield the configured shared log; not in a running event loop.
+    """Yield a reader of the configured shared log; this must not run in an event loop.
 
-    With `only_reads`, it writes not even a barrier, and may miss the newest records.
+    With `only_reads`, the reader does not even write a read barrier, and so may miss the newest
+    records.
     """
     with _store_of(config, may_create) as (store, identity, format, loop):
         yield OnServers(store, identity, format, scratch, loop, may_be_filling, only_reads)
@@ -78,13 +79,16 @@ def delete_older_history(config: NodeConfig) -> None:
 def _store_of(
     config: NodeConfig, may_create: bool
 ) -> Iterator[tuple[LogStore, str, str, asyncio.AbstractEventLoop]]:
-    """Yield the unopened store, the log's identity, the format in the directory, and a loop."""
+    """Yield a shared log's unopened store, its identity, a stored format, and an event loop.
+
+    The format is the one that the data directory records, or empty.
+    """
     directory = config.node.data_dir
     shared = LogAbilities(unopened_log(config, directory / "log")[0]).cluster
     if shared is None:
         raise NoHistoryError(f"the log {config.log.engine!r} is no SharedLog, so it has no history")
     identity, format = "", ""
-    if not is_cache(config):  # a cache may be that of an earlier log at the same URL
+    if not is_cache(config):  # a cache directory may belong to an earlier log at the same URL
         identity = LocalMetadata(directory / "log").identity
         format = stored_formats(directory).get(directory / "STATE", "")
     if not (identity or config.log.url):
@@ -121,7 +125,8 @@ class OnServers:
         self.identity, self.term = self._run(store.open(identity))
         self.name, self._may_be_filling = store.name, may_be_filling
         self.is_sealed = False
-        """What reading up to the log's end has found."""
+        """Whether a read has met the record that ends the log for good; False until one gets there.
+        """
         self.refresh()
         if place_of(store) and (header := self._header()):
             check_place(header, store)
@@ -141,11 +146,11 @@ class OnServers:
         published = self._run(self._manifest.published(may_be_filling=self._may_be_filling))
         self._published = {one.metadata.last_included: one for one in published}
         self.origin = published[0].origin if published else None
-        """Where the first snapshot ended, if there was one."""
+        """The last log id of the first snapshot that the log ever had; None without snapshots."""
         self.newest = published[0].metadata.last_included if published else None
-        """Where the newest snapshot ends."""
+        """The last log id of the newest snapshot; None without snapshots."""
         self.oldest = published[-1].position if published else Position()
-        """Where the retained history begins."""
+        """The position in the log at which the retained history begins."""
         self._positions = {LogId.ZERO: Position()}
         for start, one in sorted(self._published.items()):
             self._positions[start] = one.position
@@ -185,7 +190,7 @@ class OnServers:
         self._call("seal the log", self._store.append, key, "log", SEAL, Place(self._tail))
 
     def describe(self) -> dict[str, Any]:
-        """Return what a node's status has of the log."""
+        """Return the description of the log that a node's status would show."""
         members = self.nodes()
         nodes = [
             {"node": readable(name), "address": address, "unread_messages": max(0, self._tail - at)}
@@ -196,17 +201,21 @@ class OnServers:
         return with_space({**described, "nodes": nodes, **alarm}, self._run(measure(self._store)))
 
     def _divergence(self, members: Sequence[Member]) -> str:
-        """Return how the replicas differed when last compared, which may precede a snapshot."""
+        """Describe how the replicas differed at their latest comparison; empty if they agreed.
+
+        That comparison may be older than the newest snapshot, so reading begins some snapshots
+        back.
+        """
         for start in [*self._positions][-_COMPARED_SNAPSHOTS:]:
             decoder = self._decoder(start)
-            with suppress(PurgedError, CorruptionError):  # a later start may do
+            with suppress(PurgedError, CorruptionError):  # a later snapshot's log may be readable
                 for records in self._records(decoder.position.sequence):
                     decoder.read(records)
                 return decoder.divergence or decoder.difference_among(one.name for one in members)
         return ""
 
     def starts(self) -> list[LogId]:
-        """Return the published snapshots that the log reaches."""
+        """Return the log ids at which a replay can start, oldest first; see `Source.starts`."""
         starts = [*self._positions]
         while starts:
             try:
@@ -217,13 +226,13 @@ class OnServers:
         return starts
 
     def time_at(self, start: LogId) -> int:
-        """Return the time of a start, or else that of the entry after it."""
+        """Return the time of the entry `start`; if that is unknown, the time of the next entry."""
         return self._positions[start].time_ms or next(
             (block.times[0][0] for block in self.blocks(start)), 0
         )
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
-        """Download the snapshot of a start."""
+        """Download the snapshot that ends at the log id `start`; None if there is none."""
         if (published := self._published.get(start)) is None:
             return None
         store = SnapshotStore(self._fetched)
@@ -238,7 +247,10 @@ class OnServers:
     def blocks(
         self, start: LogId, on_answers: Callable[[Told], None] = lambda told: None
     ) -> Iterator[EntryBlock]:
-        """Yield the entries after a start, and pass on the answers that hosts have told."""
+        """Yield the entries after the log id `start`.
+
+        `on_answers` gets each checksum of answers that a host has reported in that part of the log.
+        """
         decoder = self._decoder(start)
         decoder.on_answers = on_answers
         for records in self._records(decoder.position.sequence):

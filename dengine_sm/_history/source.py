@@ -1,6 +1,6 @@
 """The retained history: a snapshot and the log after it give the state at any position.
 
-All of it is read beside a node that may be running, and nothing is changed.
+This module reads the history beside a node that may be running, and changes nothing.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 OLDEST = Moment(-1)
 """Stands for the beginning of the retained history."""
 _SKEW_MS = 1000
-"""A date that is ahead by less is taken for the skew between hosts."""
+"""An entry's time that is ahead by less than this is put down to clock skew between hosts."""
 NO_START = "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
 
 logger = logging.getLogger("dengine_sm.snapshots")
@@ -46,7 +46,7 @@ class NoHistoryError(ConfigError):
 
 @attrs.frozen
 class LogPosition:
-    """A position, and the time of its entry; 0 if that is not known."""
+    """A log index, and the time of its entry; the time is 0 if it is not known."""
 
     index: int
     time_ms: int
@@ -64,23 +64,27 @@ class Source(Protocol):
         """The format of the machine's snapshots; empty if it is not known."""
 
     def starts(self) -> list[LogId]:
-        """Return the states from which the log goes on, oldest first; `ZERO` is the empty one."""
+        """Return the log ids at which a replay can start, oldest first.
+
+        Each is the last entry of a snapshot after which the log is retained, or `ZERO` for the
+        empty state.
+        """
 
     def time_at(self, start: LogId) -> int:
-        """Return the time of a start; if that is not known, of the entry after it, or 0."""
+        """Return the time of the entry `start`; if unknown, the time of the next entry, or 0."""
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
-        """Return the verified snapshot of a start."""
+        """Return the verified snapshot that ends at the log id `start`; None for `ZERO`."""
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
-        """Yield the entries after a start, at least all that were acknowledged."""
+        """Yield the entries after the log id `start`, at least all that were acknowledged."""
 
 
 class SupportsHoles(Protocol):
     """A `Source` that may have lost a part of its history, and still has what follows."""
 
     def unbroken(self, starts: list[LogId], last: int) -> list[LogId]:
-        """Leave out the starts from which a position cannot be reached."""
+        """Return the log ids in `starts` from which the log has no gap up to the index `last`."""
 
 
 @attrs.frozen
@@ -89,23 +93,26 @@ class LogRange:
 
     snapshot: PublishedSnapshot | None
     blocks: Callable[[], Iterator[EntryBlock]]
-    """Reads the entries, from the first one at each call."""
+    """A function that yields the range's entries; each call begins again at the first entry."""
     format: str
     first: LogPosition
-    """The position that was asked for; the snapshot may be older."""
+    """The first position that the caller has asked for; the snapshot may be older."""
     last: LogPosition
     oldest: LogPosition
     """The beginning of the retained history."""
     misdated: int = 0
-    """The number of entries after `last`, if a clock that was ahead has dated the first of them."""
+    """The number of entries after `last` that a range up to a time may have left out wrongly.
+
+    It is 0 unless the entry after `last` got its time from a clock that was ahead.
+    """
     snapshot_ms: int = 0
     """The time of the snapshot's position; 0 if that is not known."""
     source: Source | None = None
-    """None if a node has sent the range."""
+    """The history from which the range was read; None if a node has sent the range."""
 
     @property
     def warning(self) -> str:
-        """Which commits a time may have left out wrongly; empty if their dates are plausible."""
+        """A warning that names the commits which a wrong clock may have left out; usually empty."""
         return (
             f"the commits at positions {self.last.index + 1} to {self.last.index + self.misdated} "
             "are left out, but some may have been made before that time: the clock was ahead. "
@@ -126,12 +133,13 @@ class LogRange:
 def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogRange:
     """Return the range that ends at `until`, and whose snapshot is not after `since`.
 
-    This scans the log after one snapshot for each end. Callers need both positions before the first
-    entry: a node sends them first, and a position outside the history must not produce output.
+    To find each end of the range, this scans the log after one snapshot. Callers need both
+    positions before the first entry: a node sends them first, and a position outside the history
+    must not produce output.
 
     Args:
         source: the snapshots and the log.
-        since: None for the same as `until`. An earlier point than the history has means its start.
+        since: None for the same as `until`. A point before the retained history means its start.
         until: None for the present.
 
     Raises:
@@ -164,7 +172,10 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
 
 @contextmanager
 def _despite_damage() -> Iterator[None]:
-    """Damage after a position must not keep it from being restored; an outage is no damage."""
+    """Ignore errors of a damaged history in the block, but let an unavailable target raise.
+
+    Damage after a position must not keep that position from being restored.
+    """
     try:
         yield
     except TargetUnavailableError:
@@ -184,7 +195,7 @@ def first_format(source: Source) -> str:
 
 
 def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
-    """Count the entries after a position, if the next one was made before the time that it has.
+    """Return the number of entries after `last` if the next entry's time is too late; else 0.
 
     The times of a log never go back, so a clock that was ahead misdates all entries until the real
     time catches up. Elapsed time never runs ahead: an entry is at least as old as any later one, or
@@ -201,7 +212,7 @@ def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
 
 
 def sound_start(source: Source, starts: list[LogId]) -> tuple[LogId, PublishedSnapshot | None]:
-    """Return the last of some starts that is not damaged, with its snapshot."""
+    """Return the last log id in `starts` whose snapshot is not damaged, and that snapshot."""
     for start in reversed(starts):
         try:
             return start, source.snapshot(start)
@@ -271,7 +282,8 @@ class InDirectory:
 
     Args:
         path: the directory.
-        is_copied: whether to read all that its next node would, and not only what queries see.
+        is_copied: whether to read every entry that the directory's next node would apply, and not
+            only the entries that queries may already see.
     """
 
     def __init__(self, path: Path, *, is_copied: bool = False) -> None:
@@ -286,16 +298,16 @@ class InDirectory:
         self._snapshots = {one.metadata.last_included: one for one in listed}
 
     def starts(self) -> list[LogId]:
-        """Return the snapshots that the log reaches."""
+        """Return the log ids at which a replay can start, oldest first; see `Source.starts`."""
         first = first_id(self._log).index
         return sorted(one for one in (LogId.ZERO, *self._snapshots) if one.index >= first)
 
     def time_at(self, start: LogId) -> int:
-        """Read the time of a start in the log."""
+        """Read the time of the entry `start` from the log."""
         return time_at(self._log, start.index)
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
-        """Verify and return the snapshot of a start."""
+        """Verify and return the snapshot that ends at the log id `start`; None if there is none."""
         if found := self._snapshots.get(start):
             found.verify()
         return found
@@ -307,7 +319,7 @@ class InDirectory:
 
 
 class InBackup:
-    """A backup is a history of one position."""
+    """A `Source` for a backup file, which has one snapshot and no log entries."""
 
     def __init__(self, path: Path, scratch: Path) -> None:
         with open_backup(path) as stream:
@@ -327,5 +339,5 @@ class InBackup:
         return self._snapshot
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
-        """Yield nothing."""
+        """Yield nothing, because a backup file has no log entries."""
         return iter(())

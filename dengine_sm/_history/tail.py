@@ -10,10 +10,11 @@ from dengine_sm.node._directory import DataDirectory
 
 
 def tail_of(data_dir: Path, last: LogId) -> Tail:
-    """Return a tail that begins after an entry, and ends where those of the workers do.
+    """Return a reader of a directory's log after the entry `last`, up to where workers read.
 
     A killed node may leave an entry after the end in SYNCED. It was not acknowledged, and may not
     be on the disk yet, so no reader may see it until the next node has synced it.
     """
-    # A node writes STATE only after it has corrected SYNCED.
+    # A node writes STATE only after it has corrected SYNCED. So SYNCED is exact if STATE shows that
+    # a node has opened the directory since the last boot.
     return Tail(data_dir / "log", last, has_node=DataDirectory(data_dir).was_opened_since_boot())

@@ -1,10 +1,10 @@
-"""Sends a `LogRange` from a node to a command, as CBOR items, each after its size.
+"""Sends a `LogRange` from a node to the command line, as CBOR items, each after its size.
 
 [format, first, last, oldest]             the positions as [index, time]
 bytes                                     a piece of the snapshot's tar archive
 [first index, term, times, commands]      a block; then the positions of its envelopes, if any
-null                                      the end; 0.3.0 reads and sends no more
-[misdated]                                as in `LogRange`
+null                                      ends the blocks; release 0.3.0 reads and sends no more
+[misdated]                                the value of `LogRange.misdated`
 """
 
 from __future__ import annotations
