@@ -303,7 +303,7 @@ class KeyValueStateMachine(MachineOnEngine):
         return self._next_due[0] if self._state.leases else None
 
     def times(self) -> tuple[int, int]:
-        """Return the times after the last entry applied."""
+        """Return the log's clock time and elapsed time, in ms, as of the last entry applied."""
         return self._state.time_ms, self._state.elapsed_ms
 
     def settings_command(self, node: str) -> bytes | None:
