@@ -32,7 +32,7 @@ test: lint
 	$(PYTEST) -m 'not slow'
 
 # The fast tests of the kernel, which is the first tier of the packages in CONTRIBUTING.md.
-KERNEL_TESTS := $(addprefix tests/,backup base log node storage) $(wildcard tests/test_*.py)
+KERNEL_TESTS := $(addprefix tests/,backup base loader log node simple storage) $(wildcard tests/test_*.py)
 test-kernel: $(INSTALLED)
 	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)
 
@@ -43,8 +43,8 @@ test-slow: $(INSTALLED)
 # `make test-python PYTHON=python3.14 VENV=.venv-3.14`.
 test-python: $(INSTALLED)
 	$(PYTEST) -m 'not slow' tests/application tests/connect/test_connect.py \
-	  tests/test_plain.py tests/test_simple_names.py \
-	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _doors)
+	  tests/simple/test_plain.py tests/simple/test_simple_names.py \
+	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _ways_to_call)
 
 # Compiles what the tests import; otherwise every worker does, at the same time.
 bytecode: $(INSTALLED)

@@ -43,7 +43,7 @@ from dengine_sm.server._monitoring import Monitoring
 from dengine_sm.storage._overlay import Overlay
 
 SECOND, MONTH_S = timedelta(seconds=1), 31 * 86400
-GUIDE = Path(__file__).parents[2] / "docs/operate/operate.md"
+GUIDE = Path(__file__).parents[3] / "docs/operate/operate.md"
 
 
 def price(plans, name):
@@ -418,7 +418,7 @@ async def test_in_one_process_the_cause_is_the_original_exception(tmp_path):
 @pytest.mark.slow
 def test_the_frames_of_another_process_reach_sentry_and_traceback(tmp_path, events):
     source = (
-        "import sys, threading, dengine_sm\nfrom application.test_loud_failures import Billing\n"
+        "import sys, threading, dengine_sm\nfrom application.runtime.test_crash_reports import Billing\n"
         "with dengine_sm.connect(Billing, sys.argv[1]) as billing:\n"
         "    print(billing.execute(Billing.add, 'basic')); threading.Event().wait()"
     )

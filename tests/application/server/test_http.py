@@ -706,7 +706,7 @@ async def test_dump_needs_root_and_load_refuses_it(shop: Served, tmp_path: Path)
 
 @pytest.mark.slow
 def test_the_commands_of_the_guide_print_what_it_says(tmp_path: Path) -> None:
-    text = (Path(__file__).parents[2] / "docs/server/http-and-tls.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/server/http-and-tls.md").read_text()
     (tmp_path / "shop.py").write_text(re.findall(r"```python\n(.*?)```", text, re.S)[0])
     steps = "".join(re.findall(r"```console\n(.*?)```", text, re.S)).replace("\\\n", "").split("$ ")
     shell = Shell(tmp_path, Path(sys.executable).parent)
