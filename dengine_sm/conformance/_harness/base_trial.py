@@ -36,19 +36,19 @@ class BaseTrial:
         self.findings: dict[str, Finding] = {}
         """The first finding for each `Finding.what`."""
         self.properties: list[tuple[str, object]] = []
-        """Pytest reports these with the test."""
+        """The (name, value) pairs that pytest adds to the test's report, as `user_properties`."""
         self.clause = ""
-        """The clause that a failure breaks now; empty for that of the check."""
+        """The clause under which a failure is reported; empty for the check's own clause."""
         self._plugin: Sequence[str] = ()
         self._tests: list[pytest.Item] = []
-        """The tests that repeat this run."""
+        """The pytest tests that the `reproduce` command selects to repeat this run."""
 
     def effort(self, quick: int, standard: int, deep: int) -> int:
-        """Return the number for the profile."""
+        """Return the argument that is named like this run's profile."""
         return {"quick": quick, "standard": standard, "deep": deep}[self.profile]
 
     def keep(self, findings: Iterable[Finding]) -> None:
-        """Add the findings of kinds that are new."""
+        """Add each finding to `self.findings`, unless an earlier one has the same `what`."""
         for finding in findings:
             self.findings.setdefault(finding.what, finding)
 
@@ -64,7 +64,10 @@ class BaseTrial:
             self.properties.append(part)
 
     def warn(self, what: str, remedy: str) -> None:
-        """Report something that is safe only if the author follows the remedy; it is no failure."""
+        """Report a warning: `what` is safe only if the plugin's author follows `remedy`.
+
+        A warning does not fail the check.
+        """
         self.properties.append(("warning", {"what": what, "remedy": remedy}))
 
     def report_to(self, request: pytest.FixtureRequest, clause: str, plugin: Sequence[str]) -> None:
@@ -72,7 +75,7 @@ class BaseTrial:
 
         Args:
             request: the request of the test.
-            clause: the clause that it checks.
+            clause: the clause that the test checks.
             plugin: the arguments of `dengine-sm conformance` that name an installed plugin; empty
                 for the author's own test class.
         """
@@ -84,10 +87,14 @@ class BaseTrial:
             watch = threading.Thread(target=self._watch, args=(request, clause, limit_s, ended))
             watch.start()
             request.addfinalizer(watch.join)
-            request.addfinalizer(ended.set)  # runs first
+            # Finalizers run in reverse order, so the thread is told to end before the join.
+            request.addfinalizer(ended.set)
 
     def blame(self, clause: str, test: pytest.Item) -> None:
-        """Report the findings under a clause, which may be that of another test."""
+        """Report the findings under `clause`, and add its `test` to the `reproduce` command.
+
+        The clause may differ from the one that the running test checks.
+        """
         self.clause = clause
         if test not in self._tests:
             self._tests.append(test)
@@ -114,12 +121,17 @@ class BaseTrial:
         return shlex.join(command + [f"--hypothesis-seed={self.seed}"] * bool(self.seed))
 
     def _watch(self, request: Any, clause: str, limit_s: float, ended: threading.Event) -> None:
-        """Show that a long check goes on. If a call hangs, fail the check and end the run."""
+        """Print that a long check is still running, and end the process if a call hangs.
+
+        This runs in a thread of its own. Before it exits, it reports the check as failed.
+        """
         watchdog, config, item = Watchdog(), request.config, request.node
         terminal, plugins = config.stash[TERMINAL], config.pluginmanager
         while not (call := watchdog.sample()):
-            if not float(config.getini("faulthandler_timeout")):  # there is only one such timer
-                # This thread cannot run while native code holds the GIL.
+            # faulthandler has only one timer, so it is left to pytest if pytest uses it.
+            if not float(config.getini("faulthandler_timeout")):
+                # This thread cannot run while native code holds the GIL, but faulthandler's timer
+                # can still end the process.
                 faulthandler.dump_traceback_later(2 * limit_s, exit=True, file=terminal)
             if ended.wait(limit_s / SAMPLES):
                 return faulthandler.cancel_dump_traceback_later()
@@ -127,7 +139,7 @@ class BaseTrial:
         self.keep([Finding(call, f"that it returns within {limit_s:g} s", "it hangs")])
         if self.clause not in map(clause_of, item.session.items):
             self.clause = clause
-        # A thread cannot be stopped, so this one reports in its place.
+        # The hanging thread cannot be stopped, so this thread reports the failure in its place.
         failure = pytest.CallInfo.from_call(lambda: self._judge(clause), "call")
         if capture := plugins.getplugin("capturemanager"):
             capture.suspend_global_capture()
@@ -135,7 +147,8 @@ class BaseTrial:
             report=pytest.TestReport.from_item_and_call(item, failure)
         )
         if not hasattr(config, "workerinput"):  # pytest-xdist replaces a worker that ends
-            # The runner would tear down the fixtures, which may wait for the call.
+            # Leave out pytest's runner, which would tear down the fixtures. They may wait for the
+            # call that hangs.
             finish = plugins.subset_hook_caller(
                 "pytest_sessionfinish", [plugins.getplugin("runner")]
             )
@@ -146,7 +159,7 @@ class BaseTrial:
 
     @contextmanager
     def judging(self, clause: str) -> Iterator[None]:
-        """Fail the test if the block has found anything, even if the block then skipped."""
+        """Fail the test if there are findings after the `with` block, even if the block skips."""
         try:
             yield
         except pytest.skip.Exception:
@@ -178,14 +191,17 @@ def clause_of(test: pytest.Item) -> str:
 
 
 def profile_and_seed(request: pytest.FixtureRequest) -> tuple[str, int | str]:
-    """Return what pytest's options ask for; the seed is 0 unless one was given."""
+    """Return the profile and the seed from pytest's options; the seed is 0 by default."""
     option = request.config.getoption
     seed = option("--hypothesis-seed", None) or option("--dengine-sm-seed", None) or 0
     return option("--dengine-sm-profile", "quick"), seed
 
 
 def refuse_replacing(cls: type, checks: Iterable[str]) -> None:
-    """Raise TypeError if a test class replaces a check of the kit, which would pass unseen."""
+    """Raise TypeError if a test class overrides one of the kit's checks.
+
+    The overriding method would be reported as passed, although the check never ran.
+    """
     if replaced := [name for name in checks if name in vars(cls)]:
         raise TypeError(
             f"{cls.__qualname__} replaces {', '.join(replaced)}; mark a known failure with "

@@ -1,4 +1,4 @@
-"""The times of the kit's entries."""
+"""The wall-clock times that the kit gives to log entries, including awkward dates."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ AWKWARD_TIMES_MS = [
         "2028-12-31T23:59:59.999",  # the 366th day, and a Sunday
         "2027-01-01T00:00",  # in week 53 of the year before
         "2027-01-31T09:00",  # the next month is shorter
-        "2027-03-31T12:00",  # so is the previous one
+        "2027-03-31T12:00",  # the previous month is shorter
         "2027-03-28T00:59:59",  # Europe skips an hour
         "2027-11-07T06:30",  # New York repeats this hour
         "2038-01-19T03:14:08",  # beyond 31 bits of seconds

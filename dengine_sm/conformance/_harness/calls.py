@@ -1,4 +1,4 @@
-"""Puts the calls of a history into the words of the machine's author."""
+"""Formats the calls in a finding's history, with the method names of the machine's author."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from dengine_sm.contract import Entry
 
 
 class ChunkCall(str):
-    """The line of a history for one chunk. Only a finding describes its entries."""
+    """The line in a history that says that one chunk was applied.
+
+    It keeps the chunk's entries, which `spelled_out` describes only when there is a finding.
+    """
 
     entries: Sequence[Entry]
     prefix: str
@@ -17,7 +20,7 @@ class ChunkCall(str):
 
     @classmethod
     def of(cls, entries: Sequence[Entry], has_four_methods: bool, prefix: str = "") -> ChunkCall:
-        """Return the line; `prefix` names the machine."""
+        """Return the history line for a chunk of entries; `prefix` names the machine."""
         method = "apply" if has_four_methods else "apply_chunk"
         line = cls(f"{prefix}{method}(entries {entries[0].index} to {entries[-1].index})")
         line.entries, line.prefix, line.has_four_methods = entries, prefix, has_four_methods
@@ -25,7 +28,10 @@ class ChunkCall(str):
 
 
 def spelled_out(history: Iterable[str], describe: Callable[[bytes], str]) -> Iterator[str]:
-    """Yield the lines of a history with each command, and with the time whenever it changes."""
+    """Yield the lines of a history, with each `ChunkCall` expanded into its commands.
+
+    The time of an entry is shown whenever it changes.
+    """
     now = None
     for line in history:
         if not isinstance(line, ChunkCall):

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from dengine_sm.conformance._harness.trial import Trial
 
 Chunks = Sequence[Sequence[tuple[bytes, int]]]
-"""Commands in chunks, each with the milliseconds that pass before it."""
+"""A list of chunks, in which each command is paired with the milliseconds that pass before it."""
 
 _GET = re.compile(r"\w+\.get\(")
 _MOST_FINDINGS = 10
@@ -44,12 +44,12 @@ _YEAR_MS = 365 * 24 * 3600 * 1000
 
 
 class Case:
-    """One history: a log in chunks, machines that apply it, and what was found.
+    """One test case of a check: a log in chunks, the machines that apply it, and the findings.
 
-    A context manager, which closes the machines and turns an exception into a finding.
+    As a context manager, it closes the machines, and turns an exception into a finding.
 
     Args:
-        trial: the trial that has the machine.
+        trial: the run of the check, which has the state machine under test.
         chunks: the commands; or another case, to use its log again.
     """
 
@@ -58,7 +58,9 @@ class Case:
         self.findings: list[Finding] = []
         self.history: list[str] = []
         self.answers: list[tuple[Entry, ApplyResult | None]] = []
-        """If the machine logs effects: each command, and its result unless it was refused."""
+        """Each command with its result, or with None if it was refused. The list is filled only for
+        a machine that logs effects.
+        """
         self.chunks: list[EntryBlock] = []
         self.log: list[Entry] = []
         self._commands: dict[bytes, bytes | None] = {}
@@ -74,7 +76,7 @@ class Case:
             self.chunks += _blocks(chunks)
         self.log += itertools.chain.from_iterable(self.chunks)
         self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
-        """The index after each chunk, and 0."""
+        """The log indexes at which a chunk ends, beginning with 0 for the empty state."""
         self.end_ids = {LogId.ZERO, *(chunk.last_id for chunk in self.chunks)}
         self.half = (len(self.chunks) + 1) // 2
         """The number of chunks in the first half of the log."""
@@ -107,7 +109,7 @@ class Case:
         self.history = []
 
     def describe(self, data: bytes) -> str:
-        """Return an entry in readable words; an effect as its command."""
+        """Return an entry's data in readable words; an effect is described by its command."""
         command = self._commands.get(data, data)
         if command is None:
             return "an entry of the evaluator"
@@ -128,7 +130,8 @@ class Case:
             observed = str(error) if is_elsewhere else describe_error(error)
             self.add(f"{call.partition('(')[0]} fails", "no exception", observed)
         for driver in self._drivers:
-            with suppress(Exception):  # a broken machine may not stop; its check says so
+            # A broken machine may fail to stop, which another check reports.
+            with suppress(Exception):
                 driver.close()
         self._drivers = []
         while self._engines:
@@ -146,10 +149,11 @@ class Case:
         """Construct a machine, and start it.
 
         Args:
-            directory: a new one, unless given.
-            start: whether to start it.
-            name: tells it from others in the history.
-            is_noted: whether the history shows its calls, besides a read that fails.
+            directory: the machine's directory; by default, a new one.
+            start: whether to start the machine.
+            name: distinguishes this machine's calls from those of others in the history.
+            is_noted: whether the history shows the machine's calls. It always shows a read that
+                fails.
         """
         driver = self._construct(directory)
         driver.note = partial(self._note, name) if is_noted else self._note_read
@@ -164,7 +168,10 @@ class Case:
         return self._engines[-1]
 
     def _note(self, name: str, line: str) -> None:
-        """Add a call to the history; of a run of `get` calls, only the last one stays."""
+        """Add a call of the machine `name` to the history.
+
+        Of several consecutive `get` calls, only the last is kept.
+        """
         if self.history and _GET.match(line) and _GET.match(self.history[-1]):
             self.history.pop()
         if name and isinstance(line, ChunkCall):
@@ -178,7 +185,7 @@ class Case:
             self.history.append(line)
 
     def note_log(self, chunks: Iterable[Sequence[Entry]]) -> None:
-        """Add chunks to the history that a machine outside this case has applied."""
+        """Add a line to the history for each chunk that a machine outside this case has applied."""
         has_four_methods = isinstance(self.trial.unstarted, Adapter)
         self.history += [ChunkCall.of(chunk, has_four_methods) for chunk in chunks]
 
@@ -188,7 +195,7 @@ class Case:
         return driver.snapshot(directory), directory
 
     def restart_if_durable(self, driver: Driver) -> None:
-        """Restart a machine if its state survives that."""
+        """Restart a machine, unless its state is only in memory."""
         if self.trial.subject.is_durable:
             driver.restart()
 
@@ -221,7 +228,8 @@ class Case:
             calls = [line for line in self.history if isinstance(line, ChunkCall)]
             entries = {entry.index: entry for call in calls for entry in call.entries}
             lines = self.history
-            if lines and 1 not in entries:  # the check has only summarized its log
+            # The history does not show the log from its first entry, so the log is put first.
+            if lines and 1 not in entries:
                 lines = [ChunkCall.of(chunk, False, "the log: ") for chunk in self.chunks] + lines
             steps = [entries[index] for index in sorted(entries)] if 1 in entries else self.log
             history = tuple(spelled_out(lines, self.describe))
@@ -247,7 +255,7 @@ class Case:
         *,
         has_reference: bool = False,
     ) -> None:
-        """Note the first read that differs between two states."""
+        """Note a finding for the first read whose answer differs between two states."""
         for name in due:
             if differ(due[name], state[name]):
                 self.add(what, *self._shown_read(name, due, state), has_reference=has_reference)
@@ -269,7 +277,7 @@ class Case:
         one: Sequence[ApplyResult],
         other: Sequence[ApplyResult],
     ) -> None:
-        """Note the first entry whose result differs between two runs, with its command."""
+        """Note a finding for the first entry whose result differs between two runs."""
         for at, pair in enumerate(zip(one, other, strict=True)):
             if pair[0] != pair[1]:
                 command = self.describe(entries[at].data)
@@ -278,12 +286,12 @@ class Case:
                 return
 
     def apply(self, driver: Driver, *chunks: Sequence[Entry]) -> None:
-        """Apply chunks, and compare their results with those that are due."""
+        """Apply chunks to a machine, and compare its results with the expected results."""
         for chunk in chunks:
             self.expect_results(chunk, driver.apply(chunk))
 
     def expect_results(self, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
-        """Compare the results of entries with those that are due."""
+        """Compare the results of entries with the expected results, which `self.due` gives."""
         for entry, result in zip(entries, results, strict=False):
             outcome, value = self.due.result(entry.index)
             expected = ApplyResult(entry.index, outcome, value)
@@ -291,7 +299,7 @@ class Case:
             compare("result of an entry", expected, result)
 
     def expect_state(self, what: str, driver: Driver, last: LogId | None = None) -> None:
-        """Compare a machine's state with the one due at its `last_applied()`.
+        """Compare a machine's state with the state that is expected at its `last_applied()`.
 
         Args:
             what: names the state in a finding.
@@ -304,7 +312,10 @@ class Case:
         self.expect_state_at(what, observed, driver.state())
 
     def expect_state_at(self, what: str, last: LogId | None, state: Mapping[str, Any]) -> None:
-        """Compare what reads have shown with the state due at an id, if there is one."""
+        """Compare the answers of reads with the expected state after the entry `last`.
+
+        Nothing is compared if `last` is None.
+        """
         if last is None:
             return
         if last != self.id_at(last.index):
@@ -326,7 +337,7 @@ class Case:
 
 
 class Oracle:
-    """The results and states that are due."""
+    """Computes the expected results and states of a log, by applying the log to a model."""
 
     def __init__(self, new_model: Callable[[], Model], log: Sequence[Entry]) -> None:
         self._new_model = new_model
@@ -337,13 +348,13 @@ class Oracle:
         self._states: dict[int, Mapping[str, Any]] = {}
 
     def result(self, index: int) -> tuple[Outcome, bytes | None]:
-        """Return outcome and value of an entry."""
+        """Return the expected outcome and value of the entry at a log index."""
         if index not in self._results:
             self.state(index)
         return self._results[index]
 
     def state(self, index: int) -> Mapping[str, Any]:
-        """Return what each read shows after an entry."""
+        """Return the expected answer of each read after the entry at a log index."""
         if index not in self._states:
             if self._model is None or index < self._applied:
                 self._model, self._applied = self._new_model(), 0
@@ -364,11 +375,17 @@ class Oracle:
 
 @attrs.frozen
 class _OneByOne:
-    """The model for a workload without one: another machine, which gets single entries."""
+    """A model that is a second machine under test, which gets one entry at a time.
+
+    It gives the expected values if the workload has no model, and the expected answers of the
+    workload's queries.
+    """
 
     driver: Driver
     model: Model | None
-    """The workload's own model, if the machine is needed only for the queries."""
+    """The workload's own model, or None. With a model, `driver` supplies only the answers that the
+    model lacks, such as those of queries.
+    """
 
     def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
         (result,) = self.driver.apply([entry])
@@ -385,7 +402,10 @@ def _words(result: ApplyResult) -> str:
 
 
 def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:
-    """Return chunks as a node hands them on; terms rise, and wall clocks jump."""
+    """Yield chunks of commands as the blocks of entries that a node passes to a machine.
+
+    The term rises every three chunks, and the wall clock jumps by a year every four.
+    """
     index, elapsed_ms = 1, 1
     for number, chunk in enumerate(chunks):
         times = []

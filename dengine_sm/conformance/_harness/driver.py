@@ -32,7 +32,7 @@ Reads = Mapping[str, Callable[[Any], Any]]
 
 
 class Driver:
-    """A state machine with blocking calls, which are noted in readable words.
+    """Wraps a state machine in blocking calls, and describes each call to `self.note`.
 
     Args:
         machine: the machine, as its factory made it.
@@ -60,13 +60,16 @@ class Driver:
             self.reads["range()"] = lambda machine: machine.range(Range(b"", b"\0")).entries
             self.reads["events()"] = lambda machine: machine.events(0)
         self.note: Callable[[str], None] = lambda line: None
-        """Called with a line for each call, before it is made."""
+        """A function that gets a line of text before each call of the machine, for the history of a
+        finding.
+        """
         self.has_four_methods = isinstance(machine, Adapter)
         self._runner = asyncio.Runner()
 
     def run(self, call: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the event loop of this machine."""
-        # `Runner.run` handles Ctrl-C, which takes longer than most calls.
+        # `Runner.run` is avoided, because setting up its handler for Ctrl-C takes longer than most
+        # calls.
         return self._runner.get_loop().run_until_complete(call)
 
     def finish(self, result: object) -> Any:
@@ -89,7 +92,7 @@ class Driver:
         self.start()
 
     def note_chunk(self, entries: Sequence[Entry]) -> None:
-        """Note that a chunk is applied."""
+        """Add the line for applying a chunk to the history, without applying the chunk."""
         self.note(ChunkCall.of(entries, self.has_four_methods))
 
     def apply(self, entries: Sequence[Entry]) -> list[ApplyResult]:
@@ -98,7 +101,7 @@ class Driver:
         return self.apply_unnoted(entries)
 
     def apply_unnoted(self, entries: Sequence[Entry]) -> list[ApplyResult]:
-        """Apply a chunk that the history does not show."""
+        """Apply a chunk without adding a line to the history."""
         method = self.machine.apply_chunk
         if getattr(method, "__func__", None) is Adapter.apply_chunk:
             runner = method.__self__.runner  # a turn of the event loop costs more than `apply`
@@ -110,7 +113,7 @@ class Driver:
         return [result for chunk in chunks for result in self.apply(chunk)]
 
     def flush(self, name: str = "flush") -> None:
-        """Call one of `FLUSHES`."""
+        """Call the machine's flushing method of this name, which is one of `FLUSHES`."""
         self.note(f"{name}()")
         method = getattr(self.machine, name)
         if name == "flush_async":
@@ -123,12 +126,15 @@ class Driver:
             method()
 
     def own_flushes(self) -> list[str]:
-        """Return the `FLUSHES` that need a test of their own: inherited ones call `flush`."""
+        """Return the names of the `FLUSHES`, besides `flush`, that the machine implements itself.
+
+        Only these need a test of their own, because the inherited methods call `flush`.
+        """
         methods = {one: attribute(attribute(self.machine, one), "__func__") for one in self.FLUSHES}
         return [one for one in self.FLUSHES[1:] if methods[one] is not vars(BaseStateMachine)[one]]
 
     def reset(self) -> None:
-        """Return to the empty state."""
+        """Reset the machine to the empty state."""
         self.note("reset()")
         self.run(self.machine.reset())
 
@@ -138,23 +144,27 @@ class Driver:
         return applied
 
     def is_due(self, elapsed_ms: int) -> bool:
-        """Tell whether an entry at this time makes something expire, besides its command."""
+        """Tell whether the machine has a deadline that an entry at `elapsed_ms` would reach."""
         due_ms = self.machine.next_deadline() if self.has_deadlines else None
         return due_ms is not None and due_ms <= elapsed_ms
 
     def state(self, more: Reads | None = None) -> dict[str, Any]:
-        """Return what each read shows, and what more reads show."""
+        """Return the answer of each read in `self.reads` and in `more`, by the read's name."""
         state = {}
         for name, read in {**self.reads, **(more or {})}.items():
             try:
                 state[name] = read(self.machine)
             except Exception:
-                self.note(f"the read {name}")  # the last line of a history names the finding
+                # The finding is named after the last line of the history.
+                self.note(f"the read {name}")
                 raise
         return state
 
     def look(self) -> tuple[LogId | None, dict[str, Any]]:
-        """Return id and state without what raises `StorageError`."""
+        """Return `last_applied()` and the answers of the reads, tolerating `StorageError`.
+
+        A read that raises this error is left out, and the id is None if `last_applied()` raises it.
+        """
         last, state = None, {}
         with suppress(StorageError):
             last = self.last_applied()
@@ -166,7 +176,7 @@ class Driver:
     def snapshot(
         self, directory: Path, meanwhile: Sequence[Sequence[Entry]] = ()
     ) -> SnapshotMetadata:
-        """Write a snapshot into a new directory, and apply chunks before it is written."""
+        """Write a snapshot into a new directory, and apply the chunks `meanwhile` during that."""
         directory.mkdir()
         return self.run(self._snapshot(directory, meanwhile))
 
@@ -177,7 +187,8 @@ class Driver:
         call = "save(path)" if self.has_four_methods else f"generate_snapshot_data(at {last})"
         self.note(call + " begins" * bool(meanwhile))
         writing = asyncio.ensure_future(self.machine.generate_snapshot_data(directory, last))
-        await asyncio.sleep(0)  # as a node does: the state is pinned now
+        # As in a node, the machine gets one turn of the event loop to pin its state.
+        await asyncio.sleep(0)
         for chunk in meanwhile:
             self.note_chunk(chunk)
             await self.machine.apply_chunk(chunk)

@@ -18,7 +18,7 @@ from dengine_sm.errors import CorruptionError
 
 
 class EffectLog:
-    """The `EvaluationHost` of a lone node, whose log is a list.
+    """Stands in for the node that an evaluator calls (`EvaluationHost`); its log is a list.
 
     Args:
         driver: the reference machine, which has started.
@@ -37,9 +37,10 @@ class EffectLog:
         self._evaluator: Evaluator | None = None
 
     def evaluate(self, command: Entry) -> ApplyResult | None:
-        """Commit a command in its term and at its times; return None if it is refused.
+        """Run a command on the reference machine; return its result, or None if it is refused.
 
-        At least one entry is appended. A refused command is appended unchanged, as a malformed one.
+        At least one entry is appended, with the term and the times of `command`. A refused command
+        is appended unchanged, so that machines meet it as a malformed entry.
         """
         self._like = command
         return self._driver.run(self._evaluate(command.data))
@@ -66,18 +67,18 @@ class EffectLog:
         if self._evaluator is not None:
             self._evaluator.close()
 
-    # What the evaluator calls
+    # The evaluator calls the methods below.
 
     def machine(self) -> Any:
         """Return the reference machine."""
         return self._driver.machine
 
     def stamp(self) -> tuple[int, int]:
-        """Return the times of the command."""
+        """Return `time_ms` and `elapsed_ms` of the command that is being evaluated."""
         return self._like.time_ms, self._like.elapsed_ms
 
     async def append(self, entry: bytes) -> ApplyResult:
-        """Apply an entry, and keep it."""
+        """Add an entry to `self.entries`, and apply it to the reference machine."""
         index = self._driver.last_applied().index + 1
         self.entries.append(Entry(index, self._like.term, *self.stamp(), entry))
         result: ApplyResult = (await self.machine().apply_chunk(self.entries[-1:]))[0]
@@ -91,5 +92,5 @@ class EffectLog:
         """Return at once: `append` has applied every entry."""
 
     async def repair(self, damage: CorruptionError, machine: Any) -> None:
-        """Raise the damage: the kit has caused none."""
+        """Raise the error instead of repairing the state, because the kit has damaged no file."""
         raise damage

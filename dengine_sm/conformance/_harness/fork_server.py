@@ -1,4 +1,4 @@
-"""Processes that can be killed: a fork server that has loaded the backend.
+"""A fork server that has loaded the backend, and starts processes that a check can kill.
 
 A check runs a generator function in a process of its own, and gets what it yields.
 """
@@ -37,7 +37,7 @@ class ProcessDiedError(ProcessFailedError):
 
 
 class Process:
-    """A running generator function. Iterating gives what it yields, until it returns."""
+    """A generator function that runs in another process. Iterating gives what it yields."""
 
     def __init__(self, connection: Connection, timeout_s: float) -> None:
         self.connection, self._timeout_s = connection, timeout_s
@@ -71,10 +71,11 @@ class Process:
         raise StopIteration
 
     def _receive(self) -> tuple[str, Any]:
-        """Wait for the function's next message, for as long as its calls return."""
+        """Wait for the next message of the process; kill it and raise if one of its calls hangs."""
         while True:
             if not self.connection.poll(self._timeout_s / SAMPLES):
-                with suppress(ConnectionError):  # it has just ended, and its last message is there
+                # If the process has just ended, its last message can still be read below.
+                with suppress(ConnectionError):
                     self.connection.send("sample")
             is_alive = self.connection.poll(max(self._timeout_s, _TIMEOUT_S))
             kind, value = self.connection.recv() if is_alive else ("sampled", "the process")
@@ -85,7 +86,7 @@ class Process:
                 raise ProcessFailedError(f"{value} is still busy after {self._timeout_s:g} s")
 
     def available(self) -> list[Any]:
-        """Return what has been yielded by now."""
+        """Return the values that the function has yielded and that are unread, without waiting."""
         values = []
         while not self.connection.closed and self.connection.poll():
             with suppress(StopIteration):
@@ -104,7 +105,10 @@ class Process:
         return rest
 
     def wait(self) -> None:
-        """Return when an ended process has released its locks; its connection closes earlier."""
+        """Wait until a process that is ending has gone, and so has released its file locks.
+
+        The end of its connection does not prove that, because the connection closes earlier.
+        """
         end_s = time.monotonic() + _TIMEOUT_S
         with suppress(ProcessLookupError, PermissionError):
             while time.monotonic() < end_s:
@@ -119,14 +123,15 @@ def open_files(directory: Path) -> list[str]:
 
 
 class ForkServer:
-    """A process that has loaded the subject, and forks in milliseconds.
+    """A process that has loaded the state machine under test, and forks in milliseconds.
 
     Its hash seed and time zone differ from those of this process, for DET-1.
 
     Args:
         load: returns the subject in that process.
-        modules: the server imports these once, or each process would import them for its function.
-        hash_seed: its `PYTHONHASHSEED`, or the next number if this process has that one.
+        modules: the server imports these once, so that each fork need not import them.
+        hash_seed: the server's `PYTHONHASHSEED`. If the calling process has the same seed, the
+            server takes the next number.
     """
 
     timeout_s = _TIMEOUT_S
@@ -174,12 +179,12 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
         subject = connection.recv()()
     for module in modules:
         importlib.import_module(module)
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the forked children
     gc.freeze()  # a collection would copy all memory into each process
     while True:
         message, fds, _, _ = socket.recv_fds(control, 1, 1)
         if not message:
-            os._exit(0)  # at once: nothing is left to do
+            os._exit(0)  # The kit has closed the socket, and the server has nothing to clean up.
         control.send(b"a")
         if os.fork() == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -210,6 +215,6 @@ def _work(subject: Subject, connection: Connection) -> None:
             send("yielded", value)
         send("returned", None)
     except ConnectionError:
-        pass  # the kit has heard enough
+        pass  # the kit has closed the connection, and wants no more values
     except BaseException as exc:
         send("raised", describe_error(exc))

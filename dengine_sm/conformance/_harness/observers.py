@@ -19,7 +19,9 @@ from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.contract import LogId
 
 _SWITCH_INTERVAL_S = 1e-5
-"""Python changes threads this often meanwhile, to get between any two lines of the machine."""
+"""Python's thread switch interval during `observe`. It is so short that a reader can run between
+any two lines of the machine's code.
+"""
 
 
 @attrs.frozen
@@ -31,14 +33,18 @@ class Observation:
     value: Any
     after: LogId
     error: str = ""
-    """Describes the exception, if the read raised one."""
+    """The description of the exception that the read raised; empty if the read returned."""
 
 
 @contextmanager
 def in_threads(
     *loops: Callable[[threading.Event], None], switch_interval_s: float | None = None
 ) -> Iterator[list[Future[None]]]:
-    """Run loops beside the block, each until its event is set; then raise any error of theirs."""
+    """Run each function in a thread of its own while the `with` block runs.
+
+    Each function gets an event that is set when the block ends, and must then return. An exception
+    of a function is raised after the block.
+    """
     has_ended, usual_s = threading.Event(), sys.getswitchinterval()
     with ThreadPoolExecutor(len(loops)) as pool:
         sys.setswitchinterval(switch_interval_s or usual_s)
@@ -52,7 +58,10 @@ def in_threads(
 
 
 def stumbling(loop: Callable[[threading.Event], None]) -> Callable[[threading.Event], None]:
-    """Return a loop whose thread pauses at random calls, as on a busy computer; races then show."""
+    """Wrap a function for `in_threads` so that its thread pauses at random calls.
+
+    The pauses resemble those on a busy computer, and make races more likely.
+    """
 
     def run(has_ended: threading.Event) -> None:
         rng = Random(0)  # noqa: S311 - no secret
@@ -63,7 +72,7 @@ def stumbling(loop: Callable[[threading.Event], None]) -> Callable[[threading.Ev
 
 
 def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
-    """Apply the log while threads read; return what they saw, without repetitions.
+    """Apply the case's log while two threads read; return their answers, without repetitions.
 
     Args:
         case: the case that has the log.
@@ -95,7 +104,7 @@ def _observation(driver: Driver, name: str, read: Callable[[Any], Any]) -> Obser
 
 
 def expect_whole_chunks(case: Case, reads: Reads | None = None) -> None:
-    """Read from threads while the log is applied; compare with the state at the ends of chunks."""
+    """Apply the log while threads read; each answer must fit the state at the end of a chunk."""
     for seen in observe(case, reads):
         if seen.error:
             case.expect(f"{seen.name} in another thread", "no error", seen.error)
@@ -105,5 +114,8 @@ def expect_whole_chunks(case: Case, reads: Reads | None = None) -> None:
 
 
 def matching_ends(case: Case, observation: Observation) -> list[int]:
-    """Return the indices at which a chunk ends with what was seen; 0 is the empty state."""
+    """Return the log indexes of the chunk ends at which the observed answer is the expected one.
+
+    Index 0 stands for the empty state.
+    """
     return [end for end in case.ends if case.due.state(end)[observation.name] == observation.value]

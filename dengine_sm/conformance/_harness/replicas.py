@@ -1,4 +1,4 @@
-"""A machine that keeps running, and replicas that lose their memory and must agree with it."""
+"""Compares a machine that keeps running with replicas that restart or install a snapshot."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _INSTALLED = "a replica that installed a snapshot"
 
 
 class Replicas:
-    """Machines that apply the same entries.
+    """Machines that apply the same entries, and must agree although some of them are reloaded.
 
     Args:
         case: the case that takes the findings.
@@ -26,18 +26,20 @@ class Replicas:
         self._case = case
         self._reads = reads
         self.steady = case.open()
-        """This machine never restarts."""
+        """The machine that never restarts, with which the other replicas are compared."""
         self.steps: list[Sequence[Entry] | None] = []
-        """The chunks so far; None stands for `renew`."""
+        """The chunks that were applied so far, with None for each call of `renew`."""
         self._last = Entry(0, 1, 1, 1, b"")
         self.others: dict[str, Driver] = {}
-        """The replicas that have lost their memory, by their names in findings."""
+        """The replicas that `renew` restarts or replaces from a snapshot, by their names in
+        findings.
+        """
         self._directory = case.trial.directory()
         if case.trial.subject.is_durable:
             self.others[RESTARTED] = case.open(self._directory, name=RESTARTED)
 
     def apply(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
-        """Apply a chunk everywhere, and compare the results."""
+        """Apply a chunk to all replicas, compare their results, and return those of `steady`."""
         self.steps.append(chunk)
         results = self.steady.apply(chunk)
         for name, other in self.others.items():
@@ -61,20 +63,24 @@ class Replicas:
     def wait(self, duration_ms: int) -> None:
         """Let time pass, with an empty entry."""
         last = self._last
-        self.steady.is_due(last.elapsed_ms)  # a node asks, and it may raise
+        # A node calls `next_deadline` too, and a faulty machine may raise there.
+        self.steady.is_due(last.elapsed_ms)
         times = last.time_ms + duration_ms, last.elapsed_ms + duration_ms
         self.apply(EntryBlock(last.index + 1, last.term, [times], [b""]))
 
     def is_still(self) -> bool:
-        """Tell whether an entry from `propose` does nothing besides its command."""
+        """Tell whether the next entry from `propose` can change the state only by its command.
+
+        That holds if an earlier entry has the same time, and no deadline of the machine is due.
+        """
         return self._last.index > 0 and not self.steady.is_due(self._last.elapsed_ms)
 
     def state(self, driver: Driver | None = None) -> dict[str, Any]:
-        """Return what the reads show, by default of the steady machine."""
+        """Return the answers of all reads on `driver`, or by default on `self.steady`."""
         return (driver or self.steady).state(self._reads)
 
     def compare(self) -> None:
-        """Expect equal states."""
+        """Note a finding if a replica's state or `last_applied()` differs from that of `steady`."""
         due = self.state()
         for name, other in self.others.items():
             last = self._last.log_id if self._last.index else LogId.ZERO
@@ -82,7 +88,10 @@ class Replicas:
             self._case.expect_same(f"the state of {name}", due, self.state(other))
 
     def renew(self) -> None:
-        """Restart one replica, replace the other by a snapshot, and compare."""
+        """Restart one replica, replace the other from a new snapshot, and compare the states.
+
+        There is a replica to restart only if the machine's state survives a restart.
+        """
         case = self._case
         self.steps.append(None)
         if RESTARTED in self.others:
@@ -101,7 +110,10 @@ class Replicas:
 
 
 def lost_attributes(saved: Driver, loaded: Driver) -> str:
-    """Name the attributes that a node would warn of after `save` and `load`; empty for none."""
+    """Describe up to three attributes that differ after `save` and `load`; empty if none does.
+
+    A node would warn of the same attributes. Only a class with four methods is examined.
+    """
     if not saved.has_four_methods:
         return ""
     runner = loaded.machine.runner

@@ -13,12 +13,12 @@ IS_BROKEN = " is broken"
 
 
 def not_bound(reason: str) -> NoReturn:
-    """Leave a check whose clause does not apply; the verdict can still be `passed`."""
+    """Skip the running check because its clause does not apply; the verdict can be `passed`."""
     pytest.skip(NOT_BOUND + reason)
 
 
 def not_tested(reason: str, remedy: str) -> NoReturn:
-    """Leave a check whose clause applies; the verdict becomes `incomplete`.
+    """Skip the running check although its clause applies; the verdict becomes `incomplete`.
 
     Args:
         reason: what is missing.

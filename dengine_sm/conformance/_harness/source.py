@@ -1,4 +1,4 @@
-"""Finds the author's line for a finding."""
+"""Finds the lines of the plugin's source code that a finding points to."""
 
 from __future__ import annotations
 
@@ -30,11 +30,17 @@ _METHODS = {
     "DET-1": ("apply query", "apply_chunk", "write"),
     "": ("apply", "apply_chunk", "write"),
 }
-"""The methods that keep a clause: in a class with four methods, with twenty, and in an engine."""
+"""The names of the methods that are responsible for a clause, by a prefix of the clause's id. The
+three strings are for a class with four methods, for a full `StateMachine`, and for an engine.
+"""
 
 
 def source_of(finding: Finding, clause: str, machine: object) -> str:
-    """Return the line that a finding names, or else those of the methods that keep its clause."""
+    """Return the source lines to show with a finding, each as `file:line: text`.
+
+    These are the lines that the finding's text names. If it names none, they are the first lines of
+    the methods that are responsible for the clause.
+    """
     if named := _lines([finding.observed, finding.what]):
         return named
     four, twenty, of_engine = next(_METHODS[one] for one in _METHODS if clause.startswith(one))

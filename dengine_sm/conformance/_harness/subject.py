@@ -30,9 +30,13 @@ from dengine_sm.storage.engine import ExternalEngine
 Factory = Callable[[Path], StateMachine | PlainStateMachine] | type[PlainStateMachine]
 EarlierVersion = Factory | Path | str
 EARLIER_VARIABLE = "DENGINE_SM_KIT_EARLIER"
-"""Carries the values of `--earlier` to pytest and its workers, one on each line."""
+"""The environment variable that passes the values of `--earlier` to pytest and its workers, one on
+each line.
+"""
 EXAMPLES_VARIABLE = "DENGINE_SM_KIT_EXAMPLES"
-"""Carries the values of `--command` and of `--query` in the same way, as two lists in JSON."""
+"""The environment variable that passes the values of `--command` and of `--query` to pytest and its
+workers, as two lists in JSON.
+"""
 HOW_TO_GIVE_EXAMPLES = (
     "give examples of its own commands and queries, as in --command 'add 5' --query total, or in "
     "Python as Workload('name', [b'add 5'], queries=[b'total'])"
@@ -47,9 +51,13 @@ class Subject:
     """Constructs a machine on a directory."""
     survives: Survives
     workload: Workload | None = None
-    """A key-value machine has None."""
+    """The commands and reads to test with; None for a key-value machine, for which the kit has its
+    own.
+    """
     load: Callable[[], Subject] | None = None
-    """A picklable function that returns this subject in another process, if one exists."""
+    """A picklable function that returns this subject in another process; None if no other process
+    can construct the subject.
+    """
     earlier_versions: Sequence[EarlierVersion] = ()
 
     @property
@@ -65,7 +73,7 @@ class Subject:
         return driver
 
     def drive(self, machine: StateMachine) -> Driver:
-        """Return a driver with the workload's reads."""
+        """Wrap a machine in a `Driver` that shows its state by the workload's reads and queries."""
         if not (workload := self.workload):
             return Driver(machine, READS)
         reads = {name: partial(read_as_author, read) for name, read in workload.reads.items()}
@@ -78,21 +86,30 @@ class Subject:
     def open_engine(
         self, directory: Path, note: Callable[[str], None] = lambda line: None
     ) -> ModelledEngine:
-        """Open a storage engine beside its model, which starts empty."""
+        """Open the machine's storage engine, wrapped with a dict of the rows that it must have.
+
+        The dict starts empty, whatever the directory holds.
+        """
         engine = ModelledEngine(partial(self.engine, directory), note)
         engine.open()
         return engine
 
 
 def query_reads(queries: Iterable[bytes]) -> Reads:
-    """Return a read for each query; that of a malformed one returns the class `QueryError`."""
+    """Return a read for each query, which calls the machine's `handle_query`.
+
+    If the machine refuses the query, the read returns the class `QueryError`.
+    """
     return {
         f"handle_query({query!r})": partial(_answer, "handle_query", query) for query in queries
     }
 
 
 def key_reads(keys: Iterable[bytes]) -> Reads:
-    """Return a `get` for each key, which the machine may refuse as it does a query."""
+    """Return a read for each key, which calls the machine's `get`.
+
+    If the machine refuses the key, the read returns the class `QueryError`.
+    """
     return {f"get({key!r})": partial(_answer, "get", key) for key in keys}
 
 
@@ -104,7 +121,10 @@ def _answer(method: str, argument: bytes, machine: Any) -> Any:
 
 
 def engine_of(machine: Any) -> Any:
-    """Return the storage engine of a machine; None if it has none, or adapts an old store."""
+    """Return the storage engine of a machine; None if it has none, or an `ExternalEngine`.
+
+    An `ExternalEngine` adapts an old store, whose storage no node manages.
+    """
     engine = attribute(machine, "storage_engine")  # this property of `SupportsEngine` may raise
     return None if isinstance(engine, ExternalEngine) else engine
 

@@ -9,7 +9,7 @@ import attrs
 
 @attrs.define
 class Tally:
-    """The commands, states and snapshots of some histories."""
+    """Counts the commands, states and snapshots that the histories of a run have exercised."""
 
     accepted: int = 0
     rejected: int = 0
@@ -17,19 +17,21 @@ class Tally:
     states: set[int] = attrs.Factory(set)
     """A hash of each distinct state."""
     commands: dict[bytes, str | None] = attrs.Factory(dict)
-    """The reason why each command was first rejected; None if it was ever accepted."""
+    """For each command, the reason for its first rejection, or None if it was ever accepted."""
     queries: dict[bytes, str | None] = attrs.Factory(dict)
-    """The same for the workload's queries."""
+    """For each query of the workload, the reason for its first `QueryError`, or None if it was ever
+    answered.
+    """
 
     def count(self, command: bytes, reason: str | None) -> None:
-        """Count a command, which was accepted unless there is a reason."""
+        """Count a command as rejected for `reason`, or as accepted if `reason` is None."""
         self.accepted += reason is None
         self.rejected += reason is not None
         if reason is None or command not in self.commands:
             self.commands[command] = reason
 
     def summary(self) -> dict[str, Any]:
-        """Return the field `exercised` of the report, without examples."""
+        """Return the counts for the report's field `exercised`; its two lists are empty."""
         return {
             "accepted": self.accepted,
             "rejected": self.rejected,

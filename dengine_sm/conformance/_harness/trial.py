@@ -68,7 +68,9 @@ class Trial(BaseTrial):
         commands = self.workload.commands
         self.given_examples = [*commands] if isinstance(commands, Sequence) else []
         self.run_check: Callable[[Trial, str, Callable[[], None]], None] = lambda _, __, run: run()
-        """Runs the check of a clause; the checks of a test class share their `Causes` here."""
+        """The function that runs the check of a clause. The fixture `trial` sets it to
+        `Causes.run`, so that the checks of one test class report a common cause only once.
+        """
         self.shrinking_s = 2.0
         """The time to look for a shorter history, for each finding."""
         self._numbers = itertools.count(1)
@@ -78,34 +80,40 @@ class Trial(BaseTrial):
         self._states: set[Path] = set()
 
     def if_fast(self, count: int) -> int:
-        """Return a number of calls; a fifth of it for a slow machine, to end in time."""
+        """Return `count`, or a fifth of it for a slow machine, so that a check ends in time."""
         return max(count // 5, 1) if self._is_slow else count
 
     @functools.cached_property
     def _is_slow(self) -> bool:
-        """Whether even the fastest of some reads takes as long as over a network."""
+        """Whether the machine reads as slowly as over a network, even in the best of 5 tries."""
         with Case(self) as case:
             driver = case.open()
             seconds = min(timeit.repeat(driver.state, number=1, repeat=5))
             return seconds > _SLOW_READ_S * len(driver.reads)
-        return False  # it does not start, which the check will say
+        return False  # the machine does not start, which the check will report
 
     @functools.cached_property
     def unstarted(self) -> Any:
-        """A machine that was only constructed, to see what it offers; None if that raises."""
+        """An unstarted machine, to see which methods it offers; None if constructing it raises."""
         with Case(self) as case:
             return case.open(start=False).machine
         return None  # the check will report the error
 
     @functools.cached_property
     def has_engine(self) -> bool:
-        """Whether the machine has a storage engine to test; an application's default is none."""
+        """Whether the machine has a storage engine to test.
+
+        The `MemoryEngine`, which a `Machine` has by default, counts only in a key-value machine.
+        """
         engine = engine_of(self.unstarted)
         return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
 
     @property
     def is_only_an_engine(self) -> bool:
-        """Whether all but the engine is the library's, so that tests of the engine say the most."""
+        """Whether the machine is the library's `KeyValueStateMachine`, so only its engine is new.
+
+        The checks then spend their time on direct tests of the engine.
+        """
         is_ours = type(self.unstarted) is KeyValueStateMachine
         return is_ours and self.is_key_value and self.has_engine
 
@@ -132,24 +140,30 @@ class Trial(BaseTrial):
         return directory
 
     def state_directory(self, directory: Path | None = None) -> Path:
-        """Return a directory, by default a new one, whose state `discard` will destroy."""
+        """Register a machine's directory, so that `discard` destroys its state, and return it.
+
+        Without an argument, a new directory is made.
+        """
         directory = directory or self.directory()
         self._states.add(directory)
         return directory
 
     def retire_copy(self, directory: Path) -> None:
-        """Free most of the space of a copied state.
+        """Delete the large files in a copy of a state's directory, to free space.
 
-        Its small files stay until `discard`: they may name tables that the original still uses.
+        The small files stay until `discard`. They may name tables on a server, which `discard` has
+        to destroy, but which the original state still uses.
         """
         for path in list(directory.rglob("*")):
             if path.is_file() and path.stat().st_size > _SMALL_BYTES:
                 path.unlink()
 
     def discard(self) -> None:
-        """Destroy every state, also what it has on a database server, and remove all files."""
+        """Destroy the state of every machine, also on a database server, and remove all files."""
         if self._states and self.unstarted is not None and not destroy_method(self.unstarted):
-            self._states.clear()  # constructing a machine for each would slow the long searches
+            # Nothing needs destroying, and constructing a machine for each state would slow the
+            # long searches.
+            self._states.clear()
         while self._states:
             with suppress(Exception):  # the machine may be broken, or its files damaged
                 if destroy := destroy_method(self.subject.create(self._states.pop())):
@@ -163,7 +177,8 @@ class Trial(BaseTrial):
         """Run `function(subject, *args)` in another process, which ends with the check.
 
         Each argument that is a path is the directory of a state. The check is skipped if another
-        process cannot load the subject. Each further `hash_seed` takes the start of an interpreter.
+        process cannot load the subject. The first use of another `hash_seed` is slow, because it
+        starts a new interpreter.
         """
         if self.subject.load is None:
             not_tested("another process cannot call open_state_machine", LOAD_REMEDY)
@@ -186,7 +201,10 @@ class Trial(BaseTrial):
 
     @contextmanager
     def case(self, chunks: Chunks | Case = ()) -> Iterator[Case]:
-        """Yield one history, and keep what is found; given a case, its log is used again."""
+        """Yield a new `Case` for some chunks, and add its findings to this trial afterwards.
+
+        If `chunks` is another case, the log of that case is used again.
+        """
         with Case(self, chunks if isinstance(chunks, Case) else self.with_settings(chunks)) as case:
             yield case
         self.keep(case.findings)
@@ -202,7 +220,10 @@ class Trial(BaseTrial):
         return chunks
 
     def large_sample(self, entries: int) -> Chunks:
-        """Return a history that leaves as many items as it has entries, if the state can grow."""
+        """Return a history in which each of `entries` commands adds an item to the state.
+
+        If the kit knows no way to grow the state, the commands are random instead.
+        """
         if self.growth is None:
             return self.sample(entries)
         commands = self.growth.commands(entries)
@@ -211,7 +232,7 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def commands(self) -> list[bytes]:
-        """Some hundred commands of the workload."""
+        """A few hundred commands that were drawn from the workload."""
         drawn = [command for chunk in _sample(self.workload, self.seed) for command, _ in chunk]
         if self.is_key_value or self.logs_effects:
             return drawn
@@ -220,23 +241,23 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def single_commands(self) -> list[bytes]:
-        """The examples with their variants, or commands that were drawn one by one."""
+        """The workload's example commands and their variants, or commands drawn one by one."""
         if self.given_examples:
             return varied(self.given_examples)
         return _drawn(self.strategy, 60 if self.is_key_value else 200, self.seed)
 
     @property
     def strategy(self) -> SearchStrategy[bytes]:
-        """The workload's commands."""
+        """The Hypothesis strategy that draws the workload's commands."""
         return _strategy(self.workload)
 
     @functools.cached_property
     def kinds(self) -> list[list[bytes]]:
-        """The distinct ones of `commands`, grouped by their verbs."""
+        """The distinct commands in `self.commands`, grouped by their verbs, such as `add`."""
         return by_kind(self.commands)
 
     def mixed(self, *sizes: int) -> Chunks:
-        """Return chunks of these sizes, each with its own odds for the kinds of command.
+        """Return chunks of random commands, with new odds for the kinds of command in each chunk.
 
         With fixed odds, a command that deletes would keep every state small.
         """
@@ -249,7 +270,7 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def examples(self) -> list[Example]:
-        """The fields of the commands in `commands`."""
+        """The fields of the workload's commands, each with the commands that ran before it."""
         return find_examples(self)
 
     @functools.cached_property
@@ -260,16 +281,17 @@ class Trial(BaseTrial):
     def explore(
         self, run: Callable[[Case], None], commands: SearchStrategy[bytes] | None = None
     ) -> None:
-        """Run a function over random histories; keep the shortest that shows a finding."""
+        """Call `run` with random histories; keep each finding with its shortest history."""
         commands = self.strategy if commands is None else commands
-        most = MOST_FINDINGS if self.logs_effects else 1  # a `Machine` has one for each converter
+        # A `Machine` may have a finding for each of its converters.
+        most = MOST_FINDINGS if self.logs_effects else 1
         while len(self.findings) < most and (finding := self._search(run, commands)):
             self.findings[finding.what] = finding
 
     def _search(
         self, run: Callable[[Case], None], commands: SearchStrategy[bytes]
     ) -> Finding | None:
-        """Return something that was not found yet, with the shortest history that shows it."""
+        """Return a finding that is new to this trial, with its shortest history, or None."""
         shortest: Finding | None = None
         end_s = math.inf
 
@@ -292,19 +314,19 @@ class Trial(BaseTrial):
         with suppress(_FoundError):
             for chunks in _drawn(_histories(commands), count, self.seed):
                 attempt(chunks)
-        if shortest:  # hypothesis draws the same histories again, and shrinks this one
+        if shortest:  # Hypothesis draws the same histories again, and shrinks the one that failed.
             end_s = math.inf
             with suppress(_FoundError, _ShortEnoughError, Flaky):
                 _for_each(_histories(commands), count, self.seed, attempt)
         return shortest
 
     def with_settings(self, chunks: Chunks) -> Chunks:
-        """Return a history that begins as a node's log does."""
+        """Prefix a history with the machine's settings command, if any, as a node's log begins."""
         return [*self._settings, *chunks]
 
     @property
     def limits(self) -> Limits:
-        """Return what a key-value machine accepts."""
+        """Return the limits of the key-value machine under test, such as its longest key."""
         for chunk in self._settings:
             match decode_command(chunk[0][0]):
                 case Configure() as limits:
@@ -313,12 +335,12 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def _settings(self) -> Chunks:
-        """The command that a node commits first, if the machine asks for one."""
+        """A chunk with the settings command that a node commits first, if the machine has one."""
         with Case(self) as case:
             machine = offered(case.open().machine, SupportsSettings)
             command = None if machine is None else machine.settings_command("")
             return [] if command is None else [[(command, 0)]]
-        return []  # it does not start, which the check will say
+        return []  # the machine does not start, which the check will report
 
 
 @functools.lru_cache(maxsize=16)
@@ -336,7 +358,7 @@ def _histories(commands: SearchStrategy[bytes]) -> SearchStrategy[Chunks]:
 def _for_each(
     strategy: SearchStrategy[T], count: int, seed: int | str, function: Callable[[T], None]
 ) -> None:
-    """Call a function with random values; if it raises, again with simpler ones."""
+    """Call a function with values that Hypothesis draws, and shrink a value for which it raises."""
     settings = hypothesis.settings(
         max_examples=count,
         database=None,
@@ -370,19 +392,22 @@ def _sample(workload: Workload, seed: int | str) -> Chunks:
 
 
 class _FoundError(Exception):
-    """Ends an example that shows something new; hypothesis looks for a shorter one."""
+    """Raised when a history shows a new finding, so that Hypothesis looks for a shorter one."""
 
 
 class _ShortEnoughError(BaseException):
-    """Ends the search for a shorter example: hypothesis catches no `BaseException`."""
+    """Raised to stop Hypothesis when the time for shrinking a history is over.
+
+    It is a `BaseException`, because Hypothesis does not catch those.
+    """
 
 
 def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]:
-    """Make a method the check of a clause, which fails with everything that it found.
+    """Make a test method the check of a clause. The test fails if its trial has findings.
 
     Args:
-        clause: the id of the clause, or the text of a promise that has none.
-        needs: what the state must survive for the clause to bind the machine.
+        clause: the id of the clause, or the text of a promise that has no id.
+        needs: the clause applies only to a machine whose state survives at least this event.
     """
 
     def decorate(function: Callable[[Any, Trial], None]) -> Callable[..., None]:

@@ -19,26 +19,33 @@ import pytest
 from dengine_sm._base.frames import current_frames
 
 TERMINAL = pytest.StashKey[int]()
-"""A descriptor of the standard error stream that pytest does not capture."""
+"""The stash key for a duplicate of the standard error descriptor, which pytest does not capture."""
 SAMPLES = 4
-"""The number of samples within one time limit."""
+"""The number of stack samples that are taken within the time limit of one call."""
 _NO_PLUGINS = {"dengine_sm", *sys.stdlib_module_names}
 _OWN_WAITS = ("hypothesis", "multiprocessing")
-"""The kit draws examples in these modules, or waits for a process that has its own watchdog."""
+"""The modules in which a long call of the kit is no hang: it draws examples there, or waits for a
+process that has its own watchdog.
+"""
 _RUN_LOOP = asyncio.BaseEventLoop.run_until_complete.__code__
 
 
 class Watchdog:
-    """Finds a call that does not return. Another thread than the check's takes the samples."""
+    """Finds a call that does not return. Call `sample` from a thread other than the check's."""
 
     steps = 0
-    """A check raises this for progress within one call, such as a chunk of a blob."""
+    """A counter that a check increments when a long call makes progress, such as one chunk of a
+    blob. The call then does not count as hanging.
+    """
 
     def __init__(self) -> None:
         self._ages: dict[object, int] = {}
 
     def sample(self) -> str:
-        """Return the name of a call that was in the last `SAMPLES` samples too; else empty."""
+        """Sample all stacks; return the name of a call that hangs, or an empty string.
+
+        A call hangs if it was in each of the previous `SAMPLES` samples too.
+        """
         with current_frames() as tops:
             waits = {(self.steps, key): calls for key, calls in _waits(tops)}
         self._ages = {key: self._ages.get(key, -1) + 1 for key in waits}
@@ -49,7 +56,11 @@ class Watchdog:
 
 
 def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[FrameType]]]:
-    """Yield what the kit waits for, each with the calls that are to blame if it stays."""
+    """Yield a key for each thing that the kit waits for, with the frames to blame for a hang.
+
+    `tops` has the innermost frame of each thread. A key stays the same from one sample to the next
+    while there is no progress.
+    """
     calls, main = [], []
     for thread, top in tops.items():
         stack = [frame for frame, _ in walk_stack(top)]  # the innermost first
@@ -64,7 +75,8 @@ def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[FrameType]
             calls += [*filter(_is_plugin, _awaiting(task.get_coro()))][:1]
     if main[1:] and _module(main[-2]).startswith(_OWN_WAITS):
         return
-    # The check may wait for threads or tasks: then each call that begins or ends there is progress.
+    # The check may wait for threads or tasks. The key includes their calls of the plugin, so that
+    # each call that begins or ends there counts as progress.
     yield (*main[-2:], frozenset(calls)), calls or main[-1:]
 
 
