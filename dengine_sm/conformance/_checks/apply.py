@@ -46,7 +46,7 @@ class ApplyChecks:
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             for seen in observe(case):
                 if seen.error:
-                    continue  # READ-1
+                    continue  # READ-1 reports a read that raises
                 for last in {seen.before, seen.after} - case.end_ids:
                     case.expect("last_applied() in another thread", "the end of a chunk", str(last))
                 matching = matching_ends(case, seen)
@@ -106,7 +106,7 @@ class ApplyChecks:
                 case.expect_state("the state", driver, chunk.last_id)
 
         trial.explore(run)
-        if not trial.findings:  # a short history says more
+        if not trial.findings:  # a finding from a short history is easier to understand
             size_checks.cut_a_long_log(trial)
 
     @check("APPLY-5")
@@ -156,7 +156,7 @@ class ApplyChecks:
                 now = times
 
         trial.explore(run, commands | damaged | damaged | st.just(b""))
-        if trial.is_only_an_engine:  # it parses nothing, and READ-3 gives it hostile keys
+        if trial.is_only_an_engine:  # an engine parses no commands, and READ-3 tests its keys
             return
         if trial.is_key_value or trial.logs_effects:
             hostile_commands.attack_at_once(trial)

@@ -22,19 +22,24 @@ Answers = dict[str, Any]
 _Parts = dict[tuple[Hashable, ...], str]
 """The parts of one answer by their paths; the whole answer has the empty path."""
 _Column = tuple[str | None, ...]
-"""One part in each state; None where the answer does not have it."""
+"""The values that one part of an answer has in all states, with None for a state whose answer lacks
+the part.
+"""
 
 _WORD = re.compile(r"-?\w+(?:\.\d+)?")
 _MOST_KEYS = 8
 _EVIDENCE = 4
-"""With fewer repetitions than this, two parts may correspond by chance."""
+"""Two parts are taken to correspond only if their values repeat at least this often. With fewer
+repetitions, they may map one to one by chance.
+"""
 
 
 def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
-    """Yield the number of a state and the name of an answer for each piece of lost information.
+    """Yield (number of the state, name of the answer) for each part that an upgrade has lost.
 
     Args:
-        runs: the answers of the old version, of the new one after a replay, and after an upgrade.
+        runs: three lists with the answers in each state: of the old version, of the new version
+            after a replay of the log, and of the new version after an upgrade.
     """
     old, replayed, upgraded = (
         [{name: {(): repr(one[name]), **_parts(one[name])} for name in one} for one in run]
@@ -60,19 +65,26 @@ def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
             ]
             for name, path in counterparts
         ]
-        if losses and all(losses):  # a new counter may also match; one right counterpart is enough
+        # An unrelated new counter may match too, so a part is lost only if all its counterparts
+        # are.
+        if losses and all(losses):
             yield min(map(min, losses))
 
 
 def _keeps(due: _Parts, observed: _Parts, path: tuple[Hashable, ...]) -> bool:
     if path not in due or due[path] == observed.get(path):
         return True
-    # An answer that leaves out what it cannot know has the rest in other places.
+    # If the upgraded answer leaves out parts that it cannot know, the other parts may have moved to
+    # other paths.
     return due.keys() != observed.keys() and due[path] in observed.values()
 
 
 def _parts(value: Any) -> _Parts:
-    """Split an answer. A row is also found under each of its values, since rows may move."""
+    """Split an answer into its parts, by their paths.
+
+    The rows of a list may change their order between versions. So a row's parts are also listed
+    under each value that only this row has.
+    """
     parts: _Parts = {}
     match value := _parsed(value):
         case dict():
@@ -92,12 +104,12 @@ def _parts(value: Any) -> _Parts:
 
 
 def _parsed(value: Any) -> Any:
-    """Return JSON or CBOR as objects, and other text as rows of words."""
+    """Decode an answer: JSON or CBOR into dicts and lists, and other text into lists of words."""
     if isinstance(value, bytes):
         for decode in json.loads, decode_any:
             with suppress(Exception):
                 if isinstance(decoded := decode(value), dict | list) and (
-                    decode is json.loads or len(encode(decoded)) >= len(value)  # or it is chance
+                    decode is json.loads or len(encode(decoded)) >= len(value)  # or CBOR by chance
                 ):
                     return decoded
         value = value.decode("latin-1")
@@ -112,6 +124,9 @@ def _columns(run: Sequence[dict[str, _Parts]]) -> dict[tuple[str, tuple[Hashable
 
 
 def _pattern(column: _Column) -> tuple[int, ...]:
-    """Number the values as they appear; columns that map one to one have the same numbers."""
+    """Replace each value of a column by a number, in the order of first appearance.
+
+    Two columns whose values map one to one get the same numbers.
+    """
     numbers: dict[str | None, int] = {None: 0}
     return tuple(numbers.setdefault(one, len(numbers)) for one in column)

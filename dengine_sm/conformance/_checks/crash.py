@@ -28,7 +28,8 @@ from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import StorageError
 
 _RESTART_THEN_FLUSH = 4
-"""A seed with which `work` does both within three chunks."""
+"""A seed with which `work` restarts the machine and then flushes it, within the first three chunks.
+"""
 
 
 class CrashChecks:
@@ -113,7 +114,8 @@ class CrashChecks:
 
 
 def _fill_disks(trial: Trial) -> None:
-    # A node writes thousands of rows at once; here the second half of them has no room.
+    # A node writes thousands of rows at once, so one case has two very large chunks. The disk is
+    # full for the second.
     count = trial.if_fast(trial.effort(5000, 5000, 50_000))
     entries = [*chain.from_iterable(trial.large_sample(count))]
     large = [entries[: len(entries) // 2], entries[len(entries) // 2 :]]
@@ -144,10 +146,10 @@ def _expect_power_failures(case: Case, *work: Any) -> None:
 
 
 def _kills(trial: Trial, case: Case) -> Iterator[tuple[Path, LogId]]:
-    """Kill processes one after the other on the same directory.
+    """Repeatedly run a machine in another process on the same directory, and kill the process.
 
     Yields:
-        A copy of what each leaves, and the id that it had made durable.
+        A copy of the directory after each kill, and the id of the last entry that was durable.
     """
     directory, durable, has_started = trial.directory(), LogId.ZERO, False
     for _ in range(trial.effort(8, 60, 2000)):
@@ -171,7 +173,10 @@ def _durable(steps: Sequence[ReturnedCall]) -> LogId:
 
 
 def _expect_recovered(case: Case, directory: Path, durable: LogId) -> None:
-    """Start on what a crash has left; expect a whole state, and all that was durable."""
+    """Start a machine on the directory that a crash has left, and check its state.
+
+    It must be the state at the end of a chunk, and include all entries up to `durable`.
+    """
     driver = case.open(directory)
     last = driver.last_applied()
     if last not in case.end_ids:

@@ -50,7 +50,8 @@ class DeterminismChecks:
             if not (trial.findings or trial.is_only_an_engine):
                 hash_seeds.vary_the_hash_seed(trial)
             return
-        # The library stores such a state, and a node would run the commands with their timers.
+        # A machine that logs effects gets only a replay of its log. The library stores its state,
+        # and a real node would run the commands with their timers.
         with trial.case(trial.sample(trial.effort(400, 2000, 20_000))) as case:
             process = trial.spawn(hash_seeds.replay, trial.directory(), case.chunks)
             for chunk, (results, last, state) in zip(case.chunks, process, strict=True):
@@ -111,7 +112,10 @@ class DeterminismChecks:
 
 
 def expect_log_alone(case: Case, chunks: Sequence[EntryBlock]) -> set[str]:
-    """Apply chunks in a watched process; return the lines that have used an open socket."""
+    """Apply chunks in another process, and note a finding for each source of nondeterminism.
+
+    Return the source lines that have sent or received on a socket that was open before.
+    """
     traffic: set[str]
     [(found, traffic)] = case.trial.spawn(apply_watched, case.trial.directory(), chunks)
     case.note_log(chunks)
@@ -122,7 +126,7 @@ def expect_log_alone(case: Case, chunks: Sequence[EntryBlock]) -> set[str]:
 
 
 def _keep_deadlines(case: Case) -> None:
-    """Expect replicas to agree on what is due next, also after a restart and an install."""
+    """Expect replicas to agree on `next_deadline()`, also after a restart or a snapshot install."""
     replicas = Replicas(case, {"next_deadline()": lambda machine: machine.next_deadline()})
     for chunk in case.chunks:
         case.expect_results(chunk, replicas.apply(chunk))

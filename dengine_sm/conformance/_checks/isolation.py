@@ -1,4 +1,7 @@
-"""States side by side, as in a rebuild or on a shared server: none may show or change another."""
+"""Checks that the state of one machine neither shows nor changes the state of another.
+
+States exist side by side during a rebuild, and on a database server that they share.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,17 @@ from dengine_sm.storage._identity import IDENTITY_FILE
 from dengine_sm.storage._model import ModelledEngine
 
 _ROWS = 1300
-"""The destroyed state has this many rows, which is more than one batch of deletes."""
+"""The number of rows in the engine that the check destroys. It is more than an engine is likely to
+delete in one batch.
+"""
 
 
 def _directories(trial: Trial) -> list[Path]:
-    """Return one directory, then two for running neighbours and two for stopped ones.
+    """Return five new directories: one for the tested state, and two pairs for its neighbours.
 
-    In each pair, one name begins with that of the first directory, and one is the same.
+    The first pair is for running neighbours, and the second for stopped ones. In each pair, one
+    directory's name begins with the tested directory's name, and the other has the same name in
+    another parent.
     """
     here = trial.directory()
     directories = [here / "state-1"]
@@ -41,7 +48,11 @@ def machines(trial: Trial) -> None:
 
 
 def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
-    """Compare each neighbour with itself earlier: other checks tell whether its state is right."""
+    """Check that the machines in `others` keep their states while the one in `directory` changes.
+
+    Each neighbour is compared only with its own earlier state, because other checks test whether
+    that state is right.
+    """
     trial = case.trial
     empty: dict[str, Any] = {}
     before: dict[Driver, dict[str, Any]] = {}
@@ -79,8 +90,8 @@ def _look(driver: Driver) -> dict[str, Any]:
 
 
 def _live_and_die(case: Case, driver: Driver, directory: Path) -> Iterator[str]:
-    """Yield after each thing that a node does to a state."""
-    with suppress(Exception):  # other checks report these calls
+    """Fill, reset, rebuild and destroy a machine's state; yield a description after each step."""
+    with suppress(Exception):  # other checks report the errors of these calls
         driver.apply_all(case.chunks)
         yield "was filled"
         snapshot = case.snapshot(driver)
@@ -89,7 +100,7 @@ def _live_and_die(case: Case, driver: Driver, directory: Path) -> Iterator[str]:
         driver.install(*snapshot)
         yield "was rebuilt from a snapshot"
     driver.stop()
-    for one in directory, case.trial.state_directory():  # the second was never opened
+    for one in directory, case.trial.state_directory():  # no machine has ever started on the second
         if destroy := destroy_method(case.trial.subject.create(one)):
             case.history.append("destroy_state()")
             destroy()
@@ -97,7 +108,11 @@ def _live_and_die(case: Case, driver: Driver, directory: Path) -> Iterator[str]:
 
 
 def engines(trial: Trial) -> None:
-    """Do the same to engines, whose rows no machine caches; a destroyed one has no rows left."""
+    """Fill and destroy one storage engine beside running and stopped engines, and compare rows.
+
+    The engines are called directly, so that no machine's cache hides a change. The destroyed engine
+    must have no rows left.
+    """
     if not trial.has_engine:
         return
     with trial.case() as case:
@@ -112,7 +127,8 @@ def engines(trial: Trial) -> None:
         keys = [b"row %d" % number for number in range(_ROWS)]
         directory, *others = _directories(trial)
         running = [opened(one, f"neighbour {at}", 20) for at, one in enumerate(others[:2], 1)]
-        # With more than 16, two share a place on a server that has 16 numbered databases.
+        # With more than 16 states, two must share a database on a server that has only 16 numbered
+        # databases.
         others += [trial.state_directory() for _ in range(trial.effort(0, 15, 300))]
         stopped = []
         for number, place in enumerate(others[2:] if trial.subject.is_durable else ()):
@@ -135,7 +151,7 @@ def engines(trial: Trial) -> None:
 
 
 def _destroy(engine: ModelledEngine, directory: Path, keys: list[bytes]) -> None:
-    """Destroy the state, and open the same instance again, as `reset` does."""
+    """Destroy an engine's state and reopen the same instance, as `reset` does; expect no rows."""
     engine.close()
     if destroy := destroy_method(engine.engine):
         engine.note("Engine.destroy_state()")
@@ -144,10 +160,11 @@ def _destroy(engine: ModelledEngine, directory: Path, keys: list[bytes]) -> None
     known = identity.read_bytes() if identity.exists() else None
     shutil.rmtree(directory)
     directory.mkdir()
-    if destroy and known:  # under its old name, whatever is left on the server shows
+    # With its old identity, the engine shows any rows that are left on the server.
+    if destroy and known:
         identity.write_bytes(known)
     engine.rows = {}
-    with suppress(StorageError):  # a server may refuse to use that name again
+    with suppress(StorageError):  # a server may refuse to use the old identity again
         engine.open()
         engine.compare(keys[:3])
     engine.close()

@@ -48,7 +48,8 @@ def reproducible_snapshots(trial: Trial) -> None:
     trial.explore(run)
     with trial.case(trial.sample(trial.effort(400, 2000, 20_000))) as case:
         run(case)
-        time.sleep(1 - time.time() % 1)  # gzip and tar store the second
+        # Wait for the next second, because gzip and tar store the time in whole seconds.
+        time.sleep(1 - time.time() % 1)
         (observed,) = trial.spawn(_checksum, trial.directory(), case.chunks)
         case.expect_agreement(
             "checksum of a snapshot in another process, a second later", checksums[-1], observed
@@ -64,7 +65,7 @@ def _checksum(
 
 
 class _Asked:
-    """Stands for a machine, and notes the keys that a workload reads."""
+    """A proxy for a machine, which notes the keys that are passed to `get` and `get_many`."""
 
     def __init__(self, machine: Any) -> None:
         self._machine, self.keys = machine, dict[bytes, None]()
@@ -87,7 +88,7 @@ def several_keys(trial: Trial) -> None:
         machine, asked = driver.machine, _Asked(driver.machine)
         driver.apply_all(case.chunks)
         for read in driver.reads.values():
-            with suppress(Exception):  # it may need the machine itself
+            with suppress(Exception):  # the read may need the real machine, and fail on the proxy
                 read(asked)
         if driver.has_scan:
             asked.keys.update((key, None) for key, _ in machine.scan_prefix(b"").entries)

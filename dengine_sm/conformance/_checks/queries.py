@@ -1,4 +1,4 @@
-"""Queries change nothing and see whole chunks; a query or a key may be any bytes."""
+"""Checks that queries change nothing, and that a query or a key may be any bytes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dengine_sm.conformance._scale.large_states import keys_in
 
 
 def change_nothing(case: Case) -> None:
-    """Compare a machine that is asked after each chunk with one that is asked only at the end."""
+    """Compare a machine that gets queries before each chunk with one that gets them at the end."""
     asked, quiet = case.open(), case.open(name="a machine that gets no queries")
     for chunk in case.chunks:
         case.history.append("handle_query(each query)")
@@ -25,7 +25,10 @@ def change_nothing(case: Case) -> None:
 
 
 def warn_of_clocks(trial: Trial) -> None:
-    """Warn of a query that looks beyond the state; it may only time itself."""
+    """Warn of each query that uses a clock, randomness or anything else besides the state.
+
+    This is no failure, because the query may only be measuring its own duration.
+    """
     if trial.subject.load:
         with trial.case(trial.sample(60)) as case:
             for what, place in trial.spawn(ask_watched, trial.directory(), case.chunks):
@@ -45,7 +48,11 @@ def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:
 
 
 def attack(trial: Trial, kind: str) -> None:
-    """Make hostile reads of one kind, "query" or "key"; then go on with the log."""
+    """Make hostile reads, which must get an answer or `QueryError`, and must change nothing.
+
+    `kind` is "query" for `handle_query`, or "key" for `get`. The rest of the log is applied
+    afterwards, to reveal hidden changes.
+    """
     originals = trial.workload.queries if kind == "query" else keys_in(trial.commands[-20:])[:20]
     hostile = (query_reads if kind == "query" else key_reads)(_hostile(trial, originals))
     with trial.case(trial.sample(60)) as case:

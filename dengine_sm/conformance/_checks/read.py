@@ -1,4 +1,4 @@
-"""READ: what reads show, from any thread, and of damaged files."""
+"""READ: what reads show from any thread, and after files were damaged."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ class ReadChecks:
         most_key, most_value = trial.limits.max_key_bytes, trial.limits.max_value_bytes
         rows = {bytes([number]) * 3: bytes([number]) for number in range(256)}
         rows |= dict.fromkeys(KEYS, b"")
-        # Random bytes: a limit may apply after compression.
+        # The bytes are random, because an engine's limit may apply after compression.
         rows |= {trial.rng.randbytes(size): b"long key" for size in (most_key, most_key + 1)}
         noise = trial.rng.randbytes(min(most_value, trial.effort(5, 64, 1024) << 20))
         rows |= {b"v0": noise.ljust(most_value, b"\0"), b"v1": bytes(most_value + 1)}
@@ -169,7 +169,7 @@ class ReadChecks:
                 not_bound("the machine has no handle_query")
             not_tested("the workload has no queries", "give Workload.queries")
         trial.explore(queries.change_nothing)
-        if not trial.findings:  # a short history says more
+        if not trial.findings:  # a finding from a short history is easier to understand
             queries.warn_of_clocks(trial)
             queries.attack(trial, "query")
             with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:

@@ -1,4 +1,7 @@
-"""The methods beside applying, reading and snapshots; `BaseStateMachine` supplies them."""
+"""Checks of the bookkeeping methods, such as `entry_term`, and of `reset`.
+
+`BaseStateMachine` supplies defaults for these methods.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from dengine_sm.contract import LogId, SnapshotMetadata
 
 
 def expect_bookkeeping(case: Case) -> None:
-    """After each chunk, the small methods agree with the log and change no state."""
+    """Expect the bookkeeping methods to agree with the log, and to leave the state unchanged.
+
+    These are methods such as `is_empty`, `entry_term`, `update_last_applied` and the flushes.
+    """
     driver = case.open()
     machine = driver.machine
     _expect_summary(case, driver)
@@ -23,7 +29,7 @@ def expect_bookkeeping(case: Case) -> None:
             getattr(machine, name)(last)
             for other in (LogId(last.term, last.index + 1), LogId.ZERO):
                 driver.note(f"{name}({other})")
-                with suppress(Exception):  # it may refuse the id, or ignore it
+                with suppress(Exception):  # the machine may refuse the id, or ignore it
                     getattr(machine, name)(other)
                 case.expect(f"last_applied() after {name}()", last, driver.last_applied())
     for name in driver.FLUSHES:
@@ -43,7 +49,7 @@ def _expect_summary(case: Case, driver: Driver) -> None:
 
 
 def expect_snapshot_metadata(case: Case) -> None:
-    """`snapshot_metadata` returns what was recorded last."""
+    """Expect `snapshot_metadata` to return the metadata that was last updated or persisted."""
     driver = case.open()
     machine = driver.machine
     case.expect("snapshot_metadata() of a new machine", None, machine.snapshot_metadata())
@@ -58,7 +64,10 @@ def expect_snapshot_metadata(case: Case) -> None:
 
 
 def expect_reset(case: Case) -> None:
-    """`reset` empties a machine for good, which then takes a snapshot or the log again."""
+    """Expect `reset` to empty a machine, also across a restart.
+
+    The empty machine must accept a snapshot, or the log from its first entry.
+    """
     driver = case.open()
     first, *rest = case.chunks
     driver.apply(first)

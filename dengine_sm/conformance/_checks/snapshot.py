@@ -121,9 +121,10 @@ class SnapshotChecks:
         upgrades.check_readable_formats(trial)
         with trial.case(trial.sample(40)) as case:
             small_methods.expect_reset(case)
-        if not trial.findings and not trial.is_only_an_engine:  # a short history says more
+        if not trial.findings and not trial.is_only_an_engine:  # a short history is clearer
             size_checks.renew_a_large_state(trial)
-        if trial.is_key_value:  # a key that expires after the snapshot: chance may have none
+        # Random histories may have no key that expires after the snapshot, so add one.
+        if trial.is_key_value:
             expiring = encode_command(Put(b"a", b"1", 10))
             with trial.case([[(expiring, 0)], [(b"", 1000)]]) as case:
                 _install_and_go_on(case)
@@ -182,7 +183,8 @@ class SnapshotChecks:
             first = Case(trial, trial.with_settings(at_once(growth.earlier))).chunks
             command = None if trial.workload.grow else growth.command  # a lambda is not pickled
             process = trial.spawn(_fill, directory, first, command, size // item_bytes, item_bytes)
-            # Engines have buffers, which applying fills, too.
+            # Allow as much growth as applying has caused, because a snapshot fills the same buffers
+            # of the engine.
             most = _growth(process) + size * 2 // 3
             process = trial.spawn(_copy, directory, trial.directory())
             if next(process) > size // 2:
@@ -195,7 +197,9 @@ class SnapshotChecks:
                 if used > most:
                     expected = f"at most {most >> 20} MiB for a state of {size >> 20} MiB"
                     case.expect(f"memory for {call}()", expected, f"{used >> 20} MiB")
-            # Buffers could hide a copy. The background check after a start has a page of its own.
+            # The allowance for buffers could hide a copy of the state, so Python objects are
+            # measured too. Two pages are allowed, because the background check after a start reads
+            # a page of its own.
             if (peak := next(process)) > size * 2 // 3 + 2 * page:
                 expected = f"well below the state's {size >> 20} MiB"
                 case.expect("Python objects to read all rows", expected, f"{peak >> 20} MiB")
@@ -240,7 +244,10 @@ def has_its_checksum(case: Case, metadata: SnapshotMetadata, directory: Path) ->
 
 
 def _install_and_go_on(case: Case) -> None:
-    """Install a snapshot and apply the rest; no machine may change it, or need it afterwards."""
+    """Install a snapshot from the middle of the log, apply the rest, and compare the state.
+
+    No machine may change the snapshot's files, or need them after the install.
+    """
     before, after = case.chunks[: case.half], case.chunks[case.half :]
     source, first, second = (case.open(name=name) for name in ("the source", "one", "another"))
     source.apply_all(before)
@@ -290,7 +297,10 @@ def _error(driver: Driver, call: Coroutine[Any, Any, Any]) -> str:
 
 
 def _large_items(trial: Trial) -> tuple[Growth, int] | None:
-    """Return how to fill the state, and the longest text that an item holds, if it is long."""
+    """Return a way to add items to the state, and the size of a long text that an item holds.
+
+    Return None if the state cannot grow, or if no item holds any size in `_ITEM_BYTES`.
+    """
     if trial.workload.is_bounded:
         not_bound("the state is declared to be bounded")
     if trial.logs_effects:
@@ -311,7 +321,10 @@ def _fill(
     count: int,
     item_bytes: int,
 ) -> Iterator[int]:
-    """Make a large state, by default with the workload's `grow`; yield the memory before."""
+    """Build a large state in a forked process, with `command` or else the workload's `grow`.
+
+    Yield the memory of the process before the items are added, and 0 once the machine has stopped.
+    """
     command = command or (subject.workload.grow if subject.workload else None)
     assert command is not None
     driver = subject.open(directory)
@@ -330,9 +343,9 @@ def _copy(subject: Subject, directory: Path, empty: Path) -> Iterator[int]:
     """Start on a large state, write its snapshot, and install it.
 
     Yields:
-        The bytes of Python objects after the start, and of those in a scan of the engine; the
-        memory of the process before the snapshot, and before it is installed; the peak of Python
-        objects up to then.
+        Five sizes in bytes: the Python objects after the start; the peak of Python objects in a
+        scan of the engine; the memory of the process before the snapshot is written; the same
+        before it is installed; and the peak of Python objects before the install.
     """
     other = subject.open(empty)
     snapshot = Path(tempfile.mkdtemp(dir=directory.parent)) / "snapshot"
@@ -350,7 +363,10 @@ def _copy(subject: Subject, directory: Path, empty: Path) -> Iterator[int]:
 
 
 def _growth(process: Process) -> int:
-    """Return by how much the memory of a process grows until it yields again."""
+    """Return by how many bytes a process's memory grows at most before it yields again.
+
+    The process must first yield the size of its memory, from which the growth is measured.
+    """
     before: int = next(process)
     highest = before
     while not process.connection.poll(0.001):

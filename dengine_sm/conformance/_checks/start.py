@@ -77,7 +77,7 @@ class StartChecks(HoldingFixtures):
                 )
             early, middle, end = (held[at] for at in (9, 24, 49))
             for kind in end:
-                # A pool that fills up is no leak: that grows in both halves.
+                # A leak grows in both intervals, whereas a pool stops growing when it is full.
                 if early[kind] < middle[kind] < end[kind]:
                     more = end[kind] - middle[kind]
                     case.expect(f"{kind} after 25 more starts and stops", "no more", f"{more} more")
@@ -95,7 +95,7 @@ class StartChecks(HoldingFixtures):
                 case.history = []
                 if observed:
                     case.expect(call, "NotRunningError", observed)
-                case.history = [call]  # named if the process dies
+                case.history = [call]  # the finding names this call if the process dies
 
 
 def _files(directory: Path) -> dict[str, tuple[int, int]]:
@@ -106,7 +106,11 @@ def _files(directory: Path) -> dict[str, tuple[int, int]]:
 def _live(
     subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
 ) -> Iterator[tuple[str, Any, Any]]:
-    """Start and stop again and again; yield what is compared, and what the process holds."""
+    """Start and stop a machine many times, and yield (what, expected, observed) for START-2.
+
+    Two values of `what` are special: "held" comes with the resources that the process holds, and
+    "refused" with the result of `_fail_to_start`.
+    """
     tempfile.tempdir = str(directory.parent)
     driver = subject.open(directory, start=False)
     machine, reader = driver.machine, ThreadPoolExecutor(1)
@@ -131,7 +135,10 @@ def _live(
 
 
 def _fail_to_start(driver: Any, directory: Path) -> str:
-    """Start while the directory is a file; return the error, unless it is a `StorageError`."""
+    """Start a machine while a file is in place of its directory; describe the error.
+
+    Return an empty string if the start succeeds, or raises the proper `StorageError`.
+    """
     aside = directory.rename(directory.with_name("aside"))
     directory.touch()
     error = ""
@@ -152,7 +159,11 @@ def _held(temporary: Path) -> Counter[str]:
 def _use_while_stopped(
     subject: Subject, directory: Path, chunk: Sequence[Entry]
 ) -> Iterator[tuple[str, str]]:
-    """Yield each call before it is made, and again with what it did instead of refusing."""
+    """Make every call of a machine before `start` and after `stop`, for START-3.
+
+    Yield (call, "") before each call, so that the caller can name it if the process dies. If the
+    call does not raise `NotRunningError`, also yield (call, what it did instead).
+    """
     driver = subject.open(directory, start=False)
     for when in ("before start()", "after stop()"):
         if when == "after stop()":

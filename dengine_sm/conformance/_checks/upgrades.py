@@ -71,7 +71,11 @@ def _newest_in(directory: Path) -> PublishedSnapshot:
 
 
 def _install_stored(case: Case, snapshot: PublishedSnapshot, format: str) -> None:
-    """Without the earlier class, only an exception, an empty state or a second reload can tell."""
+    """Test the upgrade from a stored snapshot of an earlier version, whose class is not given.
+
+    There are no old answers to compare with. So the test finds only an exception, an empty state,
+    or a state that changes when it is saved and loaded again.
+    """
     trial, copy = case.trial, case.trial.directory()
     for path in snapshot.files():  # a faulty machine must not change the author's files
         shutil.copyfile(path, copy / path.name)
@@ -82,14 +86,17 @@ def _install_stored(case: Case, snapshot: PublishedSnapshot, format: str) -> Non
     if empty.state() == upgraded.state() and len(checksums) == 1:
         case.add(f"the state after an upgrade from {format!r}", "the snapshot's", "it is empty")
     last = snapshot.metadata.last_included
-    # A snapshot does not name its time, so the later commands come after any that it can have.
+    # A snapshot does not record its time, so the later commands get a time far in the future.
     _go_on(case, upgraded, Entry(last.index, last.term, _FAR_MS, _FAR_MS, b""))
     what = f"whether a snapshot of {format!r} is converted without a loss"
     trial.partly_tested(what, "give the earlier class too")
 
 
 def _go_on(case: Case, upgraded: Driver, last: Entry) -> None:
-    """Apply any commands to an upgraded state, and to what a node's next start makes of it."""
+    """Compare an upgraded machine with a copy from its next snapshot, under random commands.
+
+    A node may load such a snapshot at its next start.
+    """
     reloaded = case.open(name="after the next snapshot")
     reloaded.install(*case.snapshot(upgraded))
     later = _later(case.trial)
@@ -102,7 +109,10 @@ def _later(trial: Trial) -> list[bytes]:
 
 
 def _answers(trial: Trial, driver: Driver, last: Entry, later: Sequence[bytes]) -> Answers:
-    """Read the state, and apply commands to see what no read shows, such as the next id."""
+    """Return a machine's answers to all reads, to the `later` commands, and to the reads again.
+
+    The commands reveal state that no read shows, such as the next id.
+    """
     answers = driver.state()
     times = [(last.time_ms, last.elapsed_ms)] * len(later)
     chunk = EntryBlock(last.index + 1, last.term, times, [*later])
@@ -117,13 +127,15 @@ def _answers(trial: Trial, driver: Driver, last: Entry, later: Sequence[bytes]) 
 
 @attrs.frozen
 class _Sample:
-    """The answers after one history of the earlier version."""
+    """The answers of both versions in the state after one history of the earlier version."""
 
     history: Sequence[str]
     later: Sequence[bytes]
     old: Answers
     new: dict[str, Answers]
-    """Those of the new code, by how it got the state."""
+    """The answers of the new version, by the way in which it got the state: by a replay, from a
+    snapshot, or from the old directory.
+    """
 
 
 def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
@@ -140,7 +152,7 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
         trial.discard()
     _warn_of_added(trial, format, added)
     samples: list[_Sample] = []
-    # The shortest first, so that the first finding is a short one.
+    # The shortest histories run first, so that the first finding is short.
     for chunks in sorted(filter(None, histories), key=lambda one: sum(map(len, one))):
         # A command that only the new version accepts would make the states incomparable.
         later = [*(command for command in _later(trial) if command in accepted), b""]
@@ -157,24 +169,29 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
 
 
 def _accepted_part(trial: Trial, earlier: Create, format: str, chunks: Chunks) -> Chunks:
-    """Leave out what the earlier version rejects, since the new one may have more commands."""
+    """Return the commands of a history that the earlier version accepts, one in each chunk.
+
+    The rejected commands are left out, because the new version may accept them.
+    """
     entries = [entry for chunk in chunks for entry in chunk]
     with Case(trial, [entries]) as case, closing(_open(case, earlier)) as old:
         results = old.apply(_logged(case, format))
         return [[entry] for entry, one in zip(entries, results, strict=True) if one.succeeded]
-    return []  # the earlier version has raised, which is no fault of this one
+    return []  # the earlier version has raised, which is no fault of the new version
 
 
 def _without_added(
     trial: Trial, earlier: Create, format: str, chunks: Chunks, added: set[bytes]
 ) -> Chunks:
-    """Empty the entries that only the earlier version rejects, and note commands in `added`.
+    """Return a history with empty entries for the commands that only the new version accepts.
 
-    The states differ after such an entry, so both versions run the history again without it. Any
-    other difference stays in the history, as does an exception, for `_sample` to report.
+    The states differ after such a command, so both versions run the history again without it. The
+    first such command of each run is put into `added`. Any other difference stays in the history,
+    as does an exception, for `_sample` to report.
     """
     while indexes := _newly_accepted(trial, earlier, format, chunks):
-        added.add(next(iter(indexes.values())))  # the others may only be its consequences
+        # The later commands may be accepted only as a consequence of the first.
+        added.add(next(iter(indexes.values())))
         index = count(1)
         chunks = [
             [(b"" if next(index) in indexes else command, wait_ms) for command, wait_ms in chunk]
@@ -184,7 +201,10 @@ def _without_added(
 
 
 def _newly_accepted(trial: Trial, earlier: Create, format: str, chunks: Chunks) -> dict[int, bytes]:
-    """Return what only the new version accepts, by index, unless another result differs first."""
+    """Return the commands of a history that only the new version accepts, by their log indexes.
+
+    Return nothing if the first result that differs between the versions has another cause.
+    """
     with Case(trial, chunks) as case:
         log = _logged(case, format)
         with closing(_open(case, earlier)) as old:
@@ -198,7 +218,11 @@ def _newly_accepted(trial: Trial, earlier: Create, format: str, chunks: Chunks) 
 
 
 def _accepts_in_old_state(case: Case, earlier: Create, format: str, at: int) -> bool:
-    """Tell a new command from an old one that succeeds because earlier ones had other effects."""
+    """Tell whether the new version accepts entry `at` in the earlier version's state before it.
+
+    If it does, the command is new. Otherwise the command has succeeded only because the commands
+    before it have other effects in the new version.
+    """
     new = case.open()
     if at:
         with closing(_open(case, earlier)) as old:
@@ -237,14 +261,20 @@ def _logged(case: Case, format: str, start: int = 0, stop: int | None = None) ->
 
 
 def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) -> list[_Sample]:
-    """Run a history on the earlier version, and bring its state to the new one in each way."""
+    """Run a history on the earlier version, and upgrade the resulting state in each way.
+
+    The ways are a replay of the log, the old snapshot, and the old directory. Return one sample
+    with all answers, or no sample if the earlier version raises.
+    """
     trial, log, last = case.trial, _logged(case, format), case.log[-1]
     home, directory = trial.directory(), trial.directory() / "snapshot"
     try:
         with closing(_open(case, earlier, home)) as old:
             results, metadata = old.apply(log), old.snapshot(directory)
         with closing(_open(case, earlier)) as old:
-            old.install(metadata, directory)  # what its own snapshot loses is beyond any upgrade
+            # The old answers are taken after a reload, because no upgrade can recover what the
+            # earlier version's own snapshot loses.
+            old.install(metadata, directory)
             old.reads = {name: partial(_if_known, read) for name, read in old.reads.items()}
             due = _answers(trial, old, last, later)
     except Exception:  # no fault of the new version
@@ -292,7 +322,10 @@ def _without_reasons(results: Sequence[ApplyResult]) -> list[ApplyResult]:
 
 
 def _judge(trial: Trial, samples: Sequence[_Sample], route: str, format: str) -> None:
-    """Expect a way to upgrade to keep all that both the old version and the replay show."""
+    """Note a finding if the upgrade by `route`, such as from a snapshot, has lost information.
+
+    Only information counts that both the earlier version and a replay on the new version show.
+    """
     runs = [(one.old, one.new[_REPLAYED], one.new[route]) for one in samples]
     old, replayed, upgraded = ([*answers] for answers in zip(*runs, strict=True))
     differing = [
