@@ -30,12 +30,15 @@ from dengine_sm.storage.engine import Engine
 _ROWS = 3000
 """The number of rows in a write that is interrupted."""
 _WATCHED = [b"row %05d" % number for number in (0, 1, 2, _ROWS - 1)]
-"""Rows that such a write deletes, adds and changes."""
+"""The keys of some rows that the interrupted write of `_ROWS` rows deletes, adds or changes."""
 _SCANNED_ROWS, _SCANNED_ROW_BYTES = 30_000, 600
 
 
 def _kill_and_expect(case: Case, process: Process, directory: Path, durable: int) -> None:
-    """Open what a killed process has left; expect one whole write, and not an outdated one."""
+    """Kill a process that writes to an engine, and reopen the engine in its directory.
+
+    The engine must show exactly one of the numbered writes, and none before number `durable`.
+    """
     process.kill()
     process.wait()
     with closing(case.open_engine(directory)) as engine:
@@ -57,7 +60,7 @@ def kill_during_writes(trial: Trial) -> None:
 
 
 def _write_for_ever(subject: Subject, directory: Path) -> Iterator[tuple[int, float]]:
-    """Yield the number of a flushed write and its duration, then go on writing."""
+    """Make and flush one numbered write, yield its number and duration, and write until killed."""
     engine = subject.open_engine(directory).engine
     first = latest_generation(engine, _ROWS, 0, "the engine after a restart") + 1
     writes = [generation(first + number, _ROWS) for number in range(3)]
@@ -74,7 +77,8 @@ def _write_for_ever(subject: Subject, directory: Path) -> Iterator[tuple[int, fl
 def failing_writes(trial: Trial) -> Iterator[None]:
     """Let a write meet a full disk or an I/O error; it must raise, or take effect.
 
-    The processes run beside the `with` block, because engines wait and retry before they raise.
+    The writes are made in other processes, which run during the `with` block. That saves time,
+    because engines wait and retry before they raise.
     """
     runs = []
     for fault in ("the disk is full", "I/O fails") if trial.has_engine else ():
@@ -85,7 +89,7 @@ def failing_writes(trial: Trial) -> Iterator[None]:
         with trial.case() as case:
             case.history = [fault, f"Engine.write({_ROWS} rows)", "Engine.flush()"]
             durable = next(process)
-            # To abort, or to go on retrying, loses nothing.
+            # An engine may abort its process, or go on retrying, because neither loses data.
             with suppress(ProcessFailedError, StopIteration):
                 while process.connection.poll(trial.effort(1, 6, 60)):
                     durable, *comparison = next(process)
@@ -95,13 +99,17 @@ def failing_writes(trial: Trial) -> Iterator[None]:
 
 
 def _write_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator[Any]:
-    """Yield the number of the durable write; after the fault, with something to compare."""
+    """Make a write while the disk is full or I/O fails, in a forked process.
+
+    First yield 1, the number of a write that was flushed before the fault. After the fault, yield
+    (number of the durable write, what, expected, observed) for the caller to compare.
+    """
     inherited = set(open_paths())
     engine = subject.open_engine(directory).engine
     engine.write(generation(1, _ROWS))
     engine.flush()
     for key in _WATCHED:
-        engine.get(key)  # into a cache, if there is one
+        engine.get(key)  # this fills the engine's cache, if it has one
     yield 1
     kind = resource.RLIMIT_NOFILE if is_io else resource.RLIMIT_FSIZE
     limits = resource.getrlimit(kind)
@@ -124,7 +132,10 @@ def _write_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterato
 
 
 def _traces(engine: Engine) -> Iterator[Any]:
-    """Compare `get` with a scan after a failed write, and after the restart that follows it."""
+    """Yield the answers of `get` and `get_many` beside those of a scan, after a failed write.
+
+    The engine is then reopened, and read again. The tuples are as in `_write_with_fault`.
+    """
     for when in "after a failed write", "after a failed write, close() and open()":
         with suppress(Exception):
             values = [*map(engine.get, _WATCHED)], engine.get_many(_WATCHED)
@@ -139,19 +150,22 @@ def _traces(engine: Engine) -> Iterator[Any]:
 
 
 def fail_reads(trial: Trial) -> None:
-    """Let I/O fail, and bits flip, under an open engine; a read is right or raises."""
+    """Let I/O fail, and flip bits, while an engine is open; each read must be right or raise."""
     for fault in ("I/O fails", "bits flip") if trial.has_engine else ():
         with trial.case() as case:
             case.history = ["Engine.open()", f"{fault} while the engine is open"]
             process = trial.spawn(_read_with_fault, trial.state_directory(), fault == "I/O fails")
             next(process)
-            with suppress(ProcessFailedError):  # to abort is to report the fault
+            with suppress(ProcessFailedError):  # aborting the process counts as reporting the fault
                 for read, expected, observed in process:
                     case.add(f"{read} when {fault}", f"{expected}, or an error", observed)
 
 
 def _read_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator[Any]:
-    """Yield None before the fault, and then each mismatch."""
+    """Fill an engine, let its I/O fail or flip bits in its files, and read it.
+
+    Yield None before the fault, and then (read, expected, observed) for each wrong answer.
+    """
     inherited = set(open_paths())
     engine = subject.open_engine(directory)
     engine.write(numbered(Random(0), 1500, 750))  # noqa: S311 - no secret
@@ -181,7 +195,10 @@ def _read_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator
 
 
 def break_descriptors(directory: Path, inherited: set[int]) -> None:
-    """Make the engine's files fail and end its connections, in this process alone."""
+    """Make this process's open files in `directory` fail, and shut down its sockets.
+
+    The descriptors in `inherited` are left alone. Other processes are not affected.
+    """
     unusable, real = os.open(directory, os.O_RDONLY), directory.resolve()
     has_connections = False
     for fd, path in open_paths().items():
@@ -193,14 +210,17 @@ def break_descriptors(directory: Path, inherited: set[int]) -> None:
                 has_connections = True
                 with socket.socket(fileno=os.dup(fd)) as connection:
                     connection.shutdown(socket.SHUT_RDWR)
-    if not has_connections:  # a pool would wait for a new connection
+    # Also forbid opening files again, unless a connection pool would then wait for a new
+    # connection.
+    if not has_connections:
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
 
 
 def _flip_bits(directory: Path, parts: list[bytes]) -> None:
     for path in filter(Path.is_file, directory.rglob("*")):
-        with suppress(FileNotFoundError), path.open("r+b") as file:  # a compaction may remove it
+        # A compaction may remove the file.
+        with suppress(FileNotFoundError), path.open("r+b") as file:
             content = file.read()
             for part in parts:
                 if (at := content.find(part)) >= 0:
@@ -208,7 +228,10 @@ def _flip_bits(directory: Path, parts: list[bytes]) -> None:
 
 
 def leak_views(trial: Trial) -> None:
-    """Open and close more views than an engine has slots; they must leave nothing."""
+    """Open and close over a thousand views of an engine, which must not leak resources.
+
+    That is more views than fit into an engine's table of readers.
+    """
     if not trial.has_engine:
         return
     with trial.case() as case:
@@ -255,7 +278,7 @@ def _scan_many(subject: Subject, directory: Path) -> Iterator[int]:
 
 
 def page_bytes(engine: Engine, most_rows: int | None = None) -> int:
-    """Return the peak of Python objects in a scan; `tracemalloc` must be tracing."""
+    """Return the peak bytes of Python objects during a scan; `tracemalloc` must be tracing."""
     tracemalloc.reset_peak()
     before, _ = tracemalloc.get_traced_memory()
     with closing(engine.view()) as view:

@@ -1,6 +1,7 @@
-"""Views that are held for seconds, as a snapshot of a large state holds one.
+"""Tests views of an engine that stay open for seconds, as during a snapshot of a large state.
 
-Another process holds them from the second check on, so READ-2 seldom waits for the result.
+Another process holds the views while the other checks run, from the second check on. So READ-2,
+which reports the result, seldom has to wait.
 """
 
 from __future__ import annotations
@@ -25,13 +26,18 @@ from dengine_sm.storage._model import ModelledEngine
 
 _ROWS, _TICK_S = 2500, 0.25
 _GRACE_S = 5
-"""A slow engine gets this much more time for its writes."""
+"""The extra seconds for which `hold` goes on if a slow engine has not finished its writes."""
 _started: WeakKeyDictionary[Trial, Process | None] = WeakKeyDictionary()
-"""The process that began to hold views for a trial's subject; None if there can be none."""
+"""For each trial, the process that holds views of its engine in the background; None if that
+process could not be started.
+"""
 
 
 def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
-    """Leave views unused for a time and over many writes, then read them; yield now and then."""
+    """Keep two views open for `seconds` and over many writes, and then check their rows.
+
+    The generator yields about four times a second.
+    """
     rng = Random(0)  # noqa: S311 - no secret
     keys = [b"row %04d" % number for number in range(_ROWS)]
     engine.write({key: rng.randbytes(8) for key in keys})
@@ -41,7 +47,8 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
     changed, done = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
     end_s = time.monotonic() + seconds
     while (now_s := time.monotonic()) < end_s or (done < writes and now_s < end_s + _GRACE_S):
-        # A slow engine gets fewer writes; one more in each tick lets old versions expire.
+        # A slow engine gets fewer writes in all. Each tick makes at least one write, which lets the
+        # engine expire old versions of rows.
         while True:
             engine.write({changed[done % len(changed)]: rng.randbytes(8) if done % 5 else None})
             done += 1
@@ -59,18 +66,25 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
 
 
 def _effort(trial: Trial) -> tuple[float, int]:
-    """Return seconds and writes: more than the usual timeouts of 5 s, 30 s and 5 minutes."""
+    """Return the seconds and the number of writes for which the profile holds views.
+
+    The three durations exceed the usual timeouts of 5 s, 30 s and 5 minutes.
+    """
     return trial.effort(6, 32, 310), trial.effort(2100, 11_000, 110_000)
 
 
 def _hold_elsewhere(subject: Subject, directory: Path, *effort: Any) -> Iterator[None]:
     with closing(subject.open_engine(directory)) as engine:
-        if type(engine.engine) is not MemoryEngine:  # it has no timeout, and its checks are short
+        # `MemoryEngine` has no timeout, and its other checks would end long before this one.
+        if type(engine.engine) is not MemoryEngine:
             yield from hold(engine, *effort)
 
 
 def held_views(trial: Trial, engine: ModelledEngine) -> None:
-    """Wait for the process that holds views; if it fails, hold them here to report the cause."""
+    """Wait for the background process that holds views of the engine for seconds.
+
+    If that process has failed, repeat its test on `engine`, so that a finding names the cause.
+    """
     if trial not in _started:
         return
     if (process := _started[trial]) is None:
@@ -78,13 +92,13 @@ def held_views(trial: Trial, engine: ModelledEngine) -> None:
         return
     try:
         list(process)
-    except ProcessFailedError:  # perhaps only because a fixture has restarted a server
+    except ProcessFailedError:  # the cause may only be that a fixture has restarted a server
         engine.write(dict.fromkeys(engine.rows))
         list(hold(engine, *_effort(trial)))
 
 
 class HoldingFixtures:
-    """Start the process that holds views, and end it with the test class."""
+    """The fixtures that start the process that holds views, and end it with the test class."""
 
     @pytest.fixture(scope="class")
     @staticmethod
@@ -97,7 +111,7 @@ class HoldingFixtures:
                 root = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="dengine-sm-"))
                 trial = Trial(of.subject, of.profile, Path(root), server=conformance_server)
                 cleanup.callback(trial.close)
-                with suppress(ProcessFailedError):  # the other checks report that
+                with suppress(ProcessFailedError):  # the other checks report a failed process
                     if of.subject.load and trial.has_engine:
                         directory = trial.directory()
                         processes[key] = trial.spawn(_hold_elsewhere, directory, *_effort(trial))
@@ -114,5 +128,5 @@ class HoldingFixtures:
         siblings = (item for item in request.session.items if item.parent is request.node.parent)
         if "READ-2" in map(clause_of, siblings):
             trial = request.getfixturevalue("trial")
-            variant = request.node.name.partition("[")[2]  # of a fixture with parameters
+            variant = request.node.name.partition("[")[2]  # the ids of the fixtures' parameters
             _started[trial] = _holder(variant, trial)

@@ -28,7 +28,8 @@ _ALIKE = (
     *(b"1", b"01", b"1.0", b"1e0", b"10", b"9", b"-1", b"null", b"None", b"\xff" * 9),
     *(text.encode() for text in ("\xe9", "e\u0301", "e", "\xdf", "ss", "\uffff", "\U00010000")),
     *(b"\x80", b"\x7f", b"\xc3", b"\xfe", b"\xff", b"\xff\0", b"\0", b"\0S", b"\1", b"\1\0"),
-    *(b"meta", b"version", b"__meta__", b"plumless", b"buckeroo"),  # the last two have one CRC-32
+    # the last two have equal CRC-32s
+    *(b"meta", b"version", b"__meta__", b"plumless", b"buckeroo"),
 )
 """Keys that a collation, an encoding, a pattern or a hash would confuse."""
 _MARKERS = (
@@ -36,14 +37,21 @@ _MARKERS = (
     *(b"null", b"None", b"\\N", b"deleted", b"tombstone", b"__deleted__", b"__tombstone__"),
     *(b"\x1f\x8b\x08", b"\x78\x9c", b"\x28\xb5\x2f\xfd", b"\x80\x04", b"\\x00"),
 )
-"""Values that look like nothing, a number, a tombstone or compressed data."""
+"""Values that an engine could mistake for a missing value, a number, a tombstone or compressed
+data.
+"""
 _TORN = "a view during a large write"
 _READERS = 32
-"""The most threads in the default executor of a node's event loop."""
+"""The number of threads that hold a view at once. It is the most threads that the default executor
+of a node's event loop has.
+"""
 
 
 def run_scenarios(trial: Trial) -> str | None:
-    """Try the short scenarios on the machine's engine; return the clause of the first finding."""
+    """Run the short engine tests of `storage._scenarios`; return the first broken clause.
+
+    Return None if they pass, or if the machine has no engine.
+    """
     if trial.has_engine:
         for clause, scenario in scenarios(trial.subject.is_durable):
             if _fails(trial, scenario, short_history):
@@ -52,7 +60,10 @@ def run_scenarios(trial: Trial) -> str | None:
 
 
 def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) -> None:
-    """Call a function with an open, empty engine, unless there is none or the check has failed."""
+    """Call `run` with an open, empty engine, and note any exception as a finding.
+
+    Nothing is done if the machine has no engine, or if the trial has a finding already.
+    """
     if trial.has_engine and not trial.findings:
         _fails(trial, partial(run, trial), list)
         if _TORN in trial.findings:
@@ -76,7 +87,7 @@ def _fails(trial: Trial, run: Scenario, shorten: Callable[[list[str]], list[str]
 
 
 def numbered(rng: Random, count: int, value_bytes: int = 8) -> dict[bytes, bytes]:
-    """Return rows with random values, not in key order."""
+    """Return `count` rows with numbered keys and random values, not sorted by key."""
     return {b"row %d" % number: rng.randbytes(value_bytes) for number in range(count)}
 
 
@@ -87,7 +98,7 @@ def _random_changes(rng: Random, keys: Sequence[bytes], count: int) -> Changes:
 
 
 def _compare_twice(trial: Trial, engine: ModelledEngine, keys: Sequence[bytes]) -> None:
-    """Compare now, and after reopening if the rows survive that."""
+    """Compare an engine's rows with the expected rows; if it is durable, reopen and repeat."""
     engine.compare(keys)
     if trial.subject.is_durable:
         engine.reopen()
@@ -111,13 +122,13 @@ def many_writes(trial: Trial, engine: ModelledEngine) -> None:
     for _ in range(trial.effort(3, 12, 100)):
         _compare_twice(trial, engine, keys)
         engine.write(_random_changes(rng, keys, 10))
-    engine.write({})  # installing a snapshot may do that
+    engine.write({})  # installing a snapshot may make an empty write
     engine.write(dict.fromkeys(keys))
     _compare_twice(trial, engine, keys[:5])
 
 
 def large_writes(trial: Trial, engine: ModelledEngine) -> None:
-    """Write more rows at once than a statement has parameters, and delete most of them at once."""
+    """Write more rows at once than an SQL statement has parameters; then delete most at once."""
     rng = trial.rng
     rows = numbered(rng, trial.if_fast(trial.effort(34_000, 110_000, 1_100_000)))
     keys = list(rows)
@@ -166,7 +177,7 @@ def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
 
 
 def edges(trial: Trial, engine: ModelledEngine) -> None:
-    """Store keys that are alike, and incompressible keys and values of every size."""
+    """Store keys that are easily confused, and incompressible keys and values of every size."""
     rng, longest = trial.rng, _longest_key(trial, engine.engine)
     sizes = [2**power + more for power in range(5, 17) for more in (-1, 0, 1)]
     stem = b"k" + rng.randbytes(longest - 1)
@@ -197,7 +208,10 @@ def _longest_key(trial: Trial, engine: Engine) -> int:
 
 
 def ranges(trial: Trial, engine: ModelledEngine) -> None:
-    """Scan ranges of every kind, over gaps of deleted rows, two at a time, and in held views."""
+    """Scan an engine's ranges of every kind, also across deleted rows and in long-held views.
+
+    One scan is interleaved with other reads of its view.
+    """
     rng = trial.rng
     # Wherever a page ends, the next key extends the last one or follows it closely.
     tails = (b"", b"\0", b"\0\0", b"\1", b"\xff", b"\xff\0", b"\xff\xff")
@@ -235,7 +249,7 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
     for _ in range(3):
         engine.write(_random_changes(rng, keys, 1500))
         twin = engine.view()
-        views.append(engine.view())  # not read before the next write
+        views.append(engine.view())  # this view is not read before the next write
         twin.close()
         for _ in range(trial.if_fast(trial.effort(50, 100, 5000))):
             engine.write(_random_changes(rng, keys[:20], 2))
@@ -287,13 +301,19 @@ def other_threads(trial: Trial, engine: ModelledEngine) -> None:
 
 
 def generation(number: int, count: int) -> Changes:
-    """Return a write that changes every row; odd and even numbers delete different ones."""
+    """Return the changes of the write `number`, which sets `count` rows to that number.
+
+    An eighth of the rows is deleted instead, and odd and even numbers delete different rows.
+    """
     value = b"%08d" % number
     return {b"row %05d" % at: None if at % 8 == number % 2 else value for at in range(count)}
 
 
 def generation_of(view: View, count: int, what: str) -> int:
-    """Return the number of the write that a view shows; it must show exactly one."""
+    """Return the number of the `generation` write whose rows a view shows; 0 if it is empty.
+
+    End the check if the view shows only a part of a write.
+    """
     rows = [*view.scan(b"", None)]
     number = int(rows[0][1]) if rows else 0
     whole = generation(number, count).items() if number else ()
@@ -302,7 +322,7 @@ def generation_of(view: View, count: int, what: str) -> int:
 
 
 def latest_generation(source: Engine | SharedReader, count: int, least: int, what: str) -> int:
-    """Return the number of the write that a new view shows, which must be at least `least`."""
+    """Return the number of the `generation` write that a new view shows; it must be >= `least`."""
     with closing(source.view()) as view:
         number = generation_of(view, count, what)
     require(what, number >= least, f"write {least} or a later one", f"write {number}")
@@ -350,6 +370,7 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
     with in_threads(*[stumbling(get_often)] * 4, switch_interval_s=1e-4):
         for number in range(trial.if_fast(trial.effort(150, 1000, 10_000))):
             engine.write({ends[0]: b"%d" % number})
-            time.sleep(number % 2 / 1000)  # after the second of two writes, slow reads may finish
+            # Pause after every second write, so that slow reads finish before the `get`.
+            time.sleep(number % 2 / 1000)
             engine.get(ends[:1] * (number % 2))
     _compare_twice(trial, engine, ends)

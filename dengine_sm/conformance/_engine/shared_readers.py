@@ -29,7 +29,7 @@ _OVERWRITES, _VALUE_BYTES = 96, 128 << 10
 
 
 def shared_readers(trial: Trial) -> None:
-    """Run each part on a state of its own, up to the first that finds something."""
+    """Run the scenarios of SHARE-1, each on a new state, until one of them has a finding."""
     if not (trial.has_engine and shared_reader_method(engine_of(trial.unstarted))):
         not_bound("the machine has no engine with open_shared_reader")
     for part in (_without_a_state, _in_one_process, _beside_killed_writers, _lost_views):
@@ -52,7 +52,7 @@ def _shown_by(view: View) -> int:
 
 
 def _latest(source: Engine | SharedReader, least: int, what: str = "a new shared view") -> int:
-    """Return the number of the write that a new view shows."""
+    """Return the number of the `generation` write that a new view shows; it must be >= `least`."""
     return latest_generation(source, _ROWS, least, what)
 
 
@@ -88,7 +88,7 @@ def _in_one_process(case: Case, directory: Path) -> None:
             late = reader.view()
             note("SharedReader.close(while a view is open)")
             reader.close()
-            with suppress(Exception), closing(late):  # it may raise now, but not crash
+            with suppress(Exception), closing(late):  # the view may raise now, but not crash
                 late.get(b"absent")
             del late
             writer.write(generation(_latest(writer, 3, "the writer's state") + 1, _ROWS))
@@ -96,7 +96,7 @@ def _in_one_process(case: Case, directory: Path) -> None:
 
 
 def _write_for_ever(subject: Subject, directory: Path, least: int) -> Iterator[int]:
-    """Yield the number of each write that has returned."""
+    """Make numbered writes until the process is killed; yield each number after its write."""
     with _writer(subject, directory) as writer:
         for number in count(_latest(writer, least, "the state of the next writer") + 1):
             writer.write(generation(number, _ROWS))
@@ -104,7 +104,7 @@ def _write_for_ever(subject: Subject, directory: Path, least: int) -> Iterator[i
 
 
 def _beside_killed_writers(case: Case, directory: Path) -> None:
-    """Read in threads under writes, and through stops, kills and restarts of the writer."""
+    """Read from threads while another process writes, and is stopped, killed and restarted."""
     trial, note = case.trial, case.history.append
     writer = trial.spawn(_write_for_ever, directory, 0)
     seen = next(writer)
@@ -140,11 +140,15 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
 def _read_beside_stops(
     case: Case, writer: Process, read: Callable[[], int], pool: ThreadPoolExecutor
 ) -> None:
-    """Allow one blocked read: a stop may hit the few instructions that publish a write."""
+    """Stop the writer with SIGSTOP several times, and expect reads not to wait for it.
+
+    One blocked read is allowed, because a stop may hit the few instructions that publish a write.
+    """
     case.history.append("SharedReader.view(while the writer is stopped by SIGSTOP)")
     blocked = 0
     for _ in range(_STOPS):
-        writer.available()  # a writer whose pipe is full would not be within a write
+        # Empty the pipe, or the writer would be blocked there, and not be within a write.
+        writer.available()
         time.sleep(case.trial.rng.random() * 0.002)
         os.kill(writer.pid, signal.SIGSTOP)
         try:
@@ -180,7 +184,10 @@ def _reference_counting_only() -> Iterator[None]:
 
 
 def _lost_views(case: Case, directory: Path) -> None:
-    """Compare the growth of the files after a view was lost with the growth before."""
+    """Check that a view which is closed, dropped or lost in a kill does not make the files grow.
+
+    The growth during overwrites is compared with the growth before there was any view.
+    """
     trial, note = case.trial, case.history.append
     values = [trial.rng.randbytes(_VALUE_BYTES) for _ in range(2)]
 
