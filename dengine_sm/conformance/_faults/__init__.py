@@ -1,1 +1,1 @@
-"""Injected faults: kills, power loss and full disks, and the detector of nondeterminism."""
+"""Injected faults (kills, power loss, full disks, damage), and the detector of nondeterminism."""

@@ -24,7 +24,11 @@ from dengine_sm.kv import Put, encode_command
 def _damages(
     directory: Path, values: Sequence[bytes], rng: Random, bits: int
 ) -> Iterator[tuple[str, Path, bytes]]:
-    """Yield each file cut short, with a bit flipped in each value, and with some random bits."""
+    """Yield (description, relative path, damaged content) for each damage to a directory's files.
+
+    Each file is cut short, and has a bit flipped in each of `values` that it contains. About `bits`
+    further damages each flip one bit at a random place.
+    """
     paths = [one for one in sorted(directory.rglob("*")) if one.is_file() and one.stat().st_size]
     for path in paths:
         name, content = path.relative_to(directory), path.read_bytes()
@@ -48,8 +52,8 @@ def damage_files(trial: Trial) -> None:
     """Start on damaged copies of a stopped machine's files; each read is right or raises."""
     rng, growth, sound = trial.rng, trial.growth, trial.directory()
     if trial.is_key_value:
-        # Engines may pass over a damaged block as a whole: there must be sound ones after it.
-        # Random values cannot be compressed, and so are found in the files.
+        # An engine may skip a whole damaged block, so there must be sound blocks after it. The
+        # values are random, so that they are not compressed, and can be found in the files.
         rows = [(b"key %d" % number, rng.randbytes(750)) for number in range(100, 200)]
         puts = [encode_command(Put(*row)) for row in rows]
         history = at_once(*(puts[at : at + 5] for at in range(0, 100, 5)))
@@ -65,9 +69,12 @@ def damage_files(trial: Trial) -> None:
             driver.apply_all([chunk] if chunk else [])
             states[driver.last_applied()] = state = driver.state(key_reads(keys))
             if chunk and chunk is case.chunks[-6:][0]:
-                driver.flush()  # a journal that is compacted now still has several records later
+                # Flush a few chunks before the end. If that compacts a journal, the journal still
+                # has several records when it is damaged.
+                driver.flush()
         driver.stop()
-        # The library adds checksums to the rows of an engine, whose own pages are its vendor's.
+        # An engine gets no random flips. The library adds checksums to its rows, and the rest of
+        # its pages is up to the engine's vendor.
         bits = 0 if trial.is_key_value or trial.has_engine else trial.effort(60, 400, 5000)
         words = sorted({*re.findall(rb"\w{2,}", repr([*state.values()]).encode())})
         values += rng.sample(words, min(len(words), bits // 2))
@@ -83,7 +90,11 @@ def damage_files(trial: Trial) -> None:
 
 
 def _look(subject: Subject, directory: Path, keys: list[bytes], fails_io: bool) -> Iterator[Any]:
-    """Yield what the reads show, and again while I/O fails."""
+    """Start a machine on a damaged directory, and yield (what, `last_applied()`, answers).
+
+    With `fails_io`, read and yield again while I/O fails. Yield nothing if the start raises
+    `StorageError`.
+    """
     inherited = set(open_paths())
     try:
         driver = subject.open(directory)

@@ -1,4 +1,4 @@
-"""A disk without room: writes fail in a process of its own, by a limit on the size of files."""
+"""Simulates a full disk in a forked process, by a limit on the size of its files."""
 
 from __future__ import annotations
 
@@ -17,10 +17,14 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
 
 SIZES = (0, 1.01)
-"""Limits to try: nothing can be written, or the largest file grows by a part of a record."""
+"""The limits on file size to try, as multiples of the machine's largest file. With 0 nothing can be
+written, and with 1.01 that file can grow by only a part of a record.
+"""
 
 Look = tuple[LogId | None, Mapping[str, Any]]
-"""Id and state that a machine shows, without what raises."""
+"""A machine's `last_applied()` and the answers of its reads, without those that raise
+`StorageError`; see `Driver.look`.
+"""
 
 
 @attrs.frozen
@@ -28,7 +32,7 @@ class FullDiskOutcome:
     """The outcome of the calls that met a full disk."""
 
     durable: LogId
-    """The id at the latest `flush` that returned."""
+    """The machine's `last_applied()` at the latest `flush` that returned."""
     call: str
     """The call that failed; empty if none did."""
     error: str
@@ -46,14 +50,14 @@ def fill_disk(
         subject: the state machine.
         directory: an empty directory.
         chunks: the log.
-        size: the limit, as a part of the largest file.
+        size: the limit, as a multiple of the size of the machine's largest file.
 
     Yields:
-        The outcome. Then, with room again, a `Look` after a new start, and one after the rest of
-        the log.
+        The `FullDiskOutcome`. Then, without the limit, a `Look` after a new start, and another
+        `Look` after the rest of the log and a restart.
     """
     driver = subject.open(directory)
-    half = (len(chunks) + 1) // 2  # there may be one more, with settings
+    half = (len(chunks) + 1) // 2  # the log may begin with an extra chunk of settings
     driver.apply_all(chunks[:half])
     driver.machine.flush()
     largest = max((path.stat().st_size for path in directory.rglob("*")), default=0)
@@ -67,7 +71,7 @@ def fill_disk(
     for chunk in chunks:
         if chunk.first_index > driver.last_applied().index:
             driver.apply(chunk)
-    driver.restart()  # what follows a torn record may be unreadable
+    driver.restart()  # records after a torn record may be unreadable at the next start
     yield driver.look()
 
 

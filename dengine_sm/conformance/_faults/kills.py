@@ -21,12 +21,14 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 
 _RUNNING: list[Driver] = []
-"""Keeps machines until the process ends, so that no finalizer writes what they have held back."""
+"""The machines that are kept alive until the process ends, so that no finalizer writes out their
+buffers.
+"""
 
 
 @attrs.frozen
 class ReturnedCall:
-    """A call that returned."""
+    """A call of the machine that has returned, with the machine's `last_applied()` at that time."""
 
     call: str
     last_applied: LogId
@@ -43,7 +45,10 @@ class ReturnedCall:
 def work(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock], seed: int
 ) -> Iterator[ReturnedCall]:
-    """Go on with the log where the state ends: apply, flush, take snapshots, stop and start."""
+    """Apply the chunks that the machine in `directory` lacks, and yield the calls that return.
+
+    Between chunks, the machine randomly flushes, takes a snapshot, or stops and starts.
+    """
     rng = random.Random(seed)  # noqa: S311 - no secret
     driver = subject.open(directory)
     yield ReturnedCall("start", driver.last_applied())
@@ -68,7 +73,10 @@ def work(
 def flush_each(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock], names: Sequence[str]
 ) -> Iterator[ReturnedCall]:
-    """Apply a chunk for each of some `Driver.FLUSHES`, and call it; the machine is not stopped."""
+    """For each of `names`, apply a chunk and call the flushing method of that name.
+
+    The machine is never stopped, so only these calls can have made the chunks durable.
+    """
     driver = subject.open(directory)
     for chunk, name in zip(chunks, names, strict=False):
         driver.apply(chunk)
@@ -80,7 +88,10 @@ def flush_each(
 def die_at_a_change(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock], changes: int
 ) -> Iterator[None]:
-    """Apply, flush and stop, but die after a number of calls that have changed the files."""
+    """Apply and flush chunks, but exit abruptly after `changes` changes to the machine's files.
+
+    The generator yields only if the machine stops before it has made that many changes.
+    """
     driver, seen = subject.open(directory), list[object]()
 
     def watch(_frame: object, event: str, _argument: object) -> None:
@@ -102,7 +113,7 @@ def die_at_a_change(
 
 
 def kill_somewhere(process: Process, rng: random.Random) -> list[ReturnedCall]:
-    """Kill a process after some steps and a short delay; return the steps that it reported."""
+    """Kill a process after a random number of calls and a delay; return its finished calls."""
     steps = [*islice(process, rng.randrange(12))]
-    time.sleep(rng.random() * 0.002)  # the instant is random, not awaited
+    time.sleep(rng.random() * 0.002)  # this picks a random instant, and waits for nothing
     return [*steps, *process.kill()]

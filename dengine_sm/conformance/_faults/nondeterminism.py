@@ -1,8 +1,8 @@
 """Notices clocks, randomness, environment, files and network while a machine applies (DET-2).
 
-Also functions whose results depend on the C library. Python reports every call to a profile
-function, and files and sockets to an audit hook, which stays until the process ends. Calls inside
-native libraries are not seen.
+It also notices functions whose results depend on the C library. Python reports every call to a
+profile function, and files and sockets to an audit hook, which stays until the process ends. Calls
+inside native libraries are not seen.
 """
 
 from __future__ import annotations
@@ -33,25 +33,32 @@ from dengine_sm.conformance._harness.findings import is_stdlib
 from dengine_sm.entries import EntryBlock
 from dengine_sm.storage._store import StoredEngine
 
-if TYPE_CHECKING:  # `record` works without the packages that the kit needs
+# `dengine-sm record` imports this module, and must work without the packages that the kit needs.
+if TYPE_CHECKING:
     from dengine_sm.conformance._harness.subject import Subject
 
 _PACKAGE = Path(__file__).parents[2]
 _KIT = str(_PACKAGE / "conformance"), str(_PACKAGE / "application/_hosted/conformance")
 _ENGINE = StoredEngine.write.__code__.co_filename
-"""Calls that come through this file are a storage engine's, which may look at anything."""
+"""The source file through which a storage engine is called. Calls below it are not reported,
+because an engine may use clocks, files and anything else.
+"""
 _UNWATCHED = {"importlib._bootstrap", "_frozen_importlib", "logging", "logging.handlers"}
-"""The code that these modules run is no part of applying: a module's body, or a log handler."""
+"""The modules whose callees are not reported. They run a module's body or a log handler, which is
+no part of applying an entry.
+"""
 _TELEMETRY = {"loguru", "opentelemetry", "prometheus_client", "sentry_sdk", "structlog"}
 _MACHINERY = _TELEMETRY | {
     *("_py_warnings", "_strptime", "argparse", "asyncio", "concurrent", "importlib", "inspect"),
     *("queue", "sysconfig", "tempfile", "threading", "traceback", "warnings", "weakref"),
 }
-"""Packages that look at clocks, files and sockets for their own sake."""
+"""Packages that use clocks, files and sockets for their own purposes, which is not reported."""
 _MAY_TIME = _MACHINERY | {"httpcore", "httpx", "psycopg", "redis", "requests", "urllib3"}
-"""Network clients have timeouts. Their connections and traffic are noticed nevertheless."""
+"""The packages that may read clocks. They include network clients, which have timeouts; the
+connections and traffic of these clients are still reported.
+"""
 _MAY_CONFIGURE = _MAY_TIME | {"dateutil", "pydantic", "pytz", "zoneinfo"}
-"""These read their settings and data from the environment and from files."""
+"""The packages that may read environment variables and files, for their own settings and data."""
 
 _CLOCKS = [
     *("time", "monotonic", "perf_counter", "process_time", "thread_time", "clock_gettime"),
@@ -76,9 +83,13 @@ _FUNCTIONS: dict[Any, str] = {
     for name in names
     if (function := getattr(module, name, None)) is not None
 }
-"""Built-in functions by themselves: the name that a module gave them does not matter."""
+"""The name to report for each nondeterministic built-in function. The key is the function itself,
+so that it is recognised under any imported name.
+"""
 _CONVERSIONS = {time.gmtime: 1, time.asctime: 1, time.strftime: 2}
-"""With this many arguments, a function converts a given time and reads no clock."""
+"""The number of arguments with which each of these functions converts a given time, and reads no
+clock.
+"""
 _SEEDS = {random.Random.seed.__code__, random.Random.setstate.__code__}
 _LOCAL_FORMAT = re.compile(r"(.?[<>=^])?[-+ z#\d.]*n")
 _ENVIRON = {
@@ -92,20 +103,22 @@ _WAKEUPS = ("_write_to_self", "_read_from_self")
 
 
 class NondeterminismDetector:
-    """Writes down what a machine looks at, besides its own directory.
+    """Records which clocks, random sources, environment, files and sockets a machine uses.
 
-    A context manager for any number of blocks. It watches the present thread, and the threads that
-    have begun in one of its blocks.
+    It is a context manager, and can be used for any number of `with` blocks. It watches the present
+    thread, and the threads that have begun in one of its blocks.
 
     Args:
-        directory: the machine's own directory.
+        directory: the machine's own directory, whose files it may use.
     """
 
     def __init__(self, directory: Path) -> None:
         self.found: dict[str, str] = {}
         """Maps each source of nondeterminism to the first line of code that used it."""
         self.traffic: set[str] = set()
-        """The lines that sent or received on a socket, which may lead to the machine's storage."""
+        """The source lines that sent or received on a socket. They are kept apart from `found`,
+        because the socket may lead to the machine's own storage.
+        """
         places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH
         self._allowed = tuple(os.path.join(str(one), "") for one in places)
         self._unseeded: dict[int, random.Random] = {}
@@ -125,11 +138,12 @@ class NondeterminismDetector:
         self._is_armed = True
         for names, function in self._conversions:
             names[function.__name__] = functools.partial(self._convert, function).__call__
-        threading.setprofile(self._profile)  # of threads that begin now
+        threading.setprofile(self._profile)  # for the threads that begin from now on
         sys.setprofile(self._profile)
 
     def __exit__(self, *_: object) -> None:
-        sys.setprofile(self._earlier[0] if callable(self._earlier[0]) else None)  # not cProfile
+        # A profiler that is not callable, such as that of cProfile, cannot be set again.
+        sys.setprofile(self._earlier[0] if callable(self._earlier[0]) else None)
         threading.setprofile(self._earlier[1])
         self._is_armed = False
         for names, function in self._conversions:
@@ -211,8 +225,12 @@ def _add_audit_hook() -> None:
 
 
 def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | None:
-    """Return the author's innermost line; None if it has called one of the excused packages."""
-    # Hypothesis times each collection, and one can begin anywhere.
+    """Return the innermost line of the machine's own code on a stack, as `file:line in name`.
+
+    Return None if the call is not to be reported, for example because that line has called one of
+    the `excused` packages.
+    """
+    # Hypothesis reads the clock in a callback of the garbage collector, which can run anywhere.
     callbacks = [getattr(one, "__code__", None) for one in gc.callbacks]
     stack = []
     while frame is not None and not (code := frame.f_code).co_filename.startswith(_KIT):
@@ -230,7 +248,7 @@ def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | 
 
 
 def _authors_frame(stack: list[FrameType]) -> FrameType | None:
-    """Return the innermost frame of the machine's own code, given the innermost frame first."""
+    """Return the innermost frame of the machine's own code; `stack` begins with the innermost."""
     frames = [one for one in stack if not is_stdlib(one.f_code.co_filename)]
     frames = [one for one in frames if _package(one) not in _MAY_CONFIGURE]
     frames = [one for one in frames if _package(one) != "dengine_sm"] or frames
@@ -260,14 +278,17 @@ def _is_traffic(owner: type, method: str, caller: FrameType) -> bool:
 
 
 def _is_harmless(function: Any, caller: FrameType) -> bool:
-    """Tell whether this call of one of `_FUNCTIONS` gives the same on every host."""
+    """Tell whether a nondeterministic function is only `math`, called by the standard library."""
     # `random.sample` and others need no exact digits.
     return function.__module__ == "math" and is_stdlib(caller.f_code.co_filename)
 
 
 @functools.cache
 def _line_of_local_format(code: CodeType) -> int | None:
-    """Return the line of an f-string like `f"{price:n}"`, which calls no function."""
+    """Return the line at which `code` formats by the locale, as in `f"{price:n}"`, or None.
+
+    Such an f-string calls no function that a profiler could see, so the bytecode is searched.
+    """
     if not is_stdlib(code.co_filename):
         for spec, step in pairwise(dis.get_instructions(code)):
             is_spec = spec.opname == "LOAD_CONST" and step.opname.startswith("FORMAT_")
@@ -279,7 +300,7 @@ def _line_of_local_format(code: CodeType) -> int | None:
 def apply_watched(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
 ) -> Iterator[tuple[dict[str, str], set[str]]]:
-    """Apply a log; yield the detector's `found` and `traffic`."""
+    """Apply a log under a `NondeterminismDetector`, and yield its `found` and `traffic`."""
     detector = NondeterminismDetector(directory)
     with detector:  # also watches the threads that `start` begins
         driver = subject.open(directory)
@@ -294,7 +315,10 @@ def apply_watched(
 def ask_watched(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
 ) -> Iterator[tuple[str, str]]:
-    """Read after each chunk; yield each thing that a read looked at, and the line that did."""
+    """Make all reads after each chunk, under a `NondeterminismDetector`.
+
+    Yield each source of nondeterminism that a read has used, with the source line that used it.
+    """
     detector = NondeterminismDetector(directory)
     with detector:
         driver = subject.open(directory)

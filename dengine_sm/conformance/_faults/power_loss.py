@@ -64,7 +64,10 @@ class _Disk:
             self._contents[self._inode(path)] = path.read_bytes()
 
     def leave(self, target: Path, rng: random.Random | None = None) -> Path:
-        """Lay out what a power failure leaves: only what is durable, or by chance some more."""
+        """Write the files that a power failure would leave into `target`, and return `target`.
+
+        Without `rng`, only synced data is left. With it, a random part of the unsynced data is too.
+        """
         self._leave(self._inode(self._root), self._root, target, rng)
         return target
 
@@ -85,7 +88,10 @@ class _Disk:
 
 
 def _mix(durable: bytes, present: bytes, rng: random.Random) -> bytes:
-    """Return a file of which some blocks were written back in time, and others not."""
+    """Return a file's content with each block taken at random from `durable` or from `present`.
+
+    This simulates a power failure after the kernel has written back only some of the blocks.
+    """
     size = rng.choice([len(durable), len(present)])
     mixed = bytearray()
     for at in range(0, size, _BLOCK):
@@ -100,7 +106,8 @@ def fail_power(
     """Run `work(subject, directory, *args)`, and let the power fail at each sync.
 
     Yields:
-        What happened, a directory with what is left, and the steps that had returned by then.
+        A description of the failure, a directory with the files that it leaves, and the calls that
+        had returned before it.
     """
     if not IS_LINUX:
         not_tested("syncs are followed with strace", "run the kit on Linux")
@@ -127,7 +134,7 @@ def fail_power(
 def _work_traced(
     subject: Subject, directory: Path, work: Callable[..., Iterator[ReturnedCall]], *args: Any
 ) -> Iterator[ReturnedCall | None]:
-    """Work on a log when the kit says that strace is there."""
+    """Run `work` in a forked process, once the kit signals with SIGUSR1 that strace is attached."""
     allow_tracing()
     # Any thread of the process may get the signal, so it cannot be blocked and awaited.
     signals: list[int] = []
@@ -140,7 +147,10 @@ def _work_traced(
 
 @contextmanager
 def _trace(pid: int) -> Iterator[IO[str]]:
-    """Stop a process that waits for it at every sync; yield what strace writes."""
+    """Attach strace to a process, so that the process stops at every sync; yield strace's output.
+
+    The process waits in `_work_traced` for the SIGUSR1 that is sent here.
+    """
     reader, writer = os.pipe()
     command = ["strace", "-f", "-y", "-p", str(pid), "-o", f"/dev/fd/{writer}"]
     command += ["-e", f"trace={_SYNCS}"]
@@ -160,7 +170,10 @@ def _trace(pid: int) -> Iterator[IO[str]]:
 
 
 def _syncs(log: IO[str], pid: int) -> Iterator[Path]:
-    """Yield what is synced, while all threads are stopped; several may sync at once."""
+    """Yield the path of each sync in strace's output, while all threads of `pid` are stopped.
+
+    Several threads may sync at once. The process continues after their paths were yielded.
+    """
     synced: list[Path] = []
     stopped: set[str] = set()
     for line in log:
