@@ -1,7 +1,8 @@
 """Lets one check report a cause, and lists the checks that it would spoil as not tested.
 
-In an author's suite, that happens only after pytest has counted the report as a failure, because
-the suite may skip or excuse any test, also from a fixture or a hook.
+In an author's own test class, the other checks are skipped only after pytest has counted the
+reporting test as failed. The author may skip any test or mark it `xfail`, also from a fixture or a
+hook.
 """
 
 from __future__ import annotations
@@ -27,16 +28,19 @@ from dengine_sm.storage._scenarios import scenarios
 
 _OF_CLASS = pytest.StashKey[dict[str, "Causes"]]()
 _SPOIL_NOTHING = {"CRASH-3", "SNAP-4", "READ-4", "SHARE-1"}
-"""No other check relies on these clauses."""
+"""The clauses on which no other check relies, so that no check is skipped if one of them is broken.
+"""
 _IN_FIRST_PASS = {*TESTS.values(), "APPLY-1", "APPLY-2", "APPLY-5", "CRASH-2", "SNAP-1", "READ-1"}
 _IN_FIRST_PASS |= {clause for clause, _ in scenarios(True)}
 _NEED_A_STATE = {"SNAP-2", "DET-1", "DET-2"}
 _MOST_STEPS = 3000
-"""A diagnosis reads the state after each entry, so a longer history would take too long."""
+"""The most steps in a failed check's history for which a `Diagnosis` is run. It reads the state
+after each entry, so a longer history would take too long.
+"""
 
 
 def causes_for(item: Any) -> Causes:
-    """Return what the checks of one test class share, for each variant of its fixtures."""
+    """Return the `Causes` that a test shares with those of its class and fixture parameters."""
     by_variant = item.parent.stash.setdefault(_OF_CLASS, {})
     if (variant := _variant(item)) not in by_variant:
         by_variant[variant] = Causes(item)
@@ -50,7 +54,8 @@ def _variant(item: pytest.Item) -> str:
 
 def _must_pass(item: Any) -> bool:
     is_marked = item.get_closest_marker("skip") or any(
-        # Only pytest can evaluate a text. That of a class is false, because its tests run.
+        # Only pytest can evaluate a condition that is a string. If a class has such a `skipif`, the
+        # condition must be false, because the class's tests are running.
         condition
         and not (isinstance(condition, str) and name == "skipif" and mark not in item.own_markers)
         for name in ("xfail", "skipif")
@@ -61,7 +66,11 @@ def _must_pass(item: Any) -> bool:
 
 
 class Causes:
-    """The first mistake of a plugin, among the clauses that the run expects it to keep."""
+    """Runs the checks of one test class so that only one of them reports a plugin's first mistake.
+
+    The checks that the mistake could spoil are skipped. Only clauses count whose tests are selected
+    and expected to pass.
+    """
 
     def __init__(self, item: Any) -> None:
         self._tests: dict[str, pytest.Item] = {
@@ -74,24 +83,32 @@ class Causes:
         # A worker of pytest-xdist is told which tests to run, by their places in the list.
         self._owns_order = not hasattr(item.config, "workerinput")
         self._is_own_class = item.cls.__module__ == "dengine_sm.conformance.test_backend"
-        """Whether this is the class of the command, in which no author skips a test."""
+        """Whether the test class is the kit's own, which `dengine-sm conformance` runs. No author
+        can skip a test in that class.
+        """
         self._first_pass: FirstPass | None = None
         self._found: Finding | None = None
         self._reporter = ""
-        """The clause whose test reports that finding."""
+        """The clause whose test reports the plugin's first mistake, which is `_found`."""
         self._has_failed = False
-        """Whether pytest has counted that report as a failure."""
+        """Whether pytest has counted the test that reports `_found` as failed."""
 
     def _is_expected(self, clause: str) -> bool:
         return clause in self._tests and _must_pass(self._tests[clause])
 
     def run(self, trial: Trial, clause: str, check: Callable[[], None]) -> None:
-        """Run a check unless a cause is known, and reduce its findings to their cause."""
+        """Run the check of a clause, and replace its findings by the one that is their cause.
+
+        If a mistake of the plugin is known already, the test may report that mistake or be skipped
+        instead.
+        """
         if not self._is_expected(clause):
             check()
             return
         if self._found and not self._has_failed and self._is_before(self._reporter, clause):
-            del self._tests[self._reporter]  # the suite excuses it, so look for another mistake
+            # The reporting test has run without failing, as with `xfail`, so look for another
+            # mistake.
+            del self._tests[self._reporter]
             self._first_pass = self._found = None
         if self._first_pass is None:
             self._begin(trial, clause)
@@ -119,7 +136,11 @@ class Causes:
         return self._owns_order and bool(place(self._tests[clause]) < place(self._tests[other]))
 
     def _hidden_finding(self, trial: Trial, clause: str) -> Finding | None:
-        """Run the first pass for one clause, if it has stopped at one that the suite may excuse."""
+        """Run the first pass again for only this clause, and return its finding or None.
+
+        The first run has stopped at a mistake under another clause, and may have missed one under
+        this clause. That matters if the author's suite tolerates the other test's failure.
+        """
         if self._found is None or clause not in _IN_FIRST_PASS or trial.logs_effects:
             return None
         found, trial.clause = FirstPass(trial, {clause}).run(), clause
@@ -131,7 +152,8 @@ class Causes:
         """Run the first pass, and make the test that reports its finding the next one."""
         coming = (one for one in self._tests if not self._is_before(one, clause))
         self._first_pass = FirstPass(trial, {*filter(self._is_expected, coming)})
-        # The library applies and saves for a `Machine`, whose own code `MachineTests` calls.
+        # A `Machine` needs no first pass. The library applies its entries and writes its snapshots,
+        # and `MachineTests` tests the author's code.
         if trial.logs_effects or self._tests.keys().isdisjoint(_IN_FIRST_PASS):
             return
         found = self._first_pass.run()
@@ -142,16 +164,23 @@ class Causes:
             trial.findings.clear()
             self._found, self._reporter = found, found.clause
             if self._is_own_class and not self._owns_order:
-                self._reporter = clause  # another worker has another hash seed, and may miss it
+                # The running test reports the finding, because another worker of pytest-xdist has
+                # another hash seed, and may miss it.
+                self._reporter = clause
             elif self._is_before(clause, found.clause):
                 items, reporter = self._session.items, self._tests[found.clause]
                 items.remove(reporter)
                 items.insert(items.index(self._tests[clause]) + 1, reporter)
 
     def _cause(self, trial: Trial, clause: str) -> Finding:
-        """Return what the cheap tests find in the history of a check's finding, or else that."""
+        """Return the finding to report for a check that has failed.
+
+        That is the mistake that is known already, or what a `Diagnosis` finds in the history of the
+        check's first finding, or else that first finding itself.
+        """
         finding = next(iter(trial.findings.values()))
-        if self._found:  # its own test has yet to run, perhaps in another worker
+        # The test that reports the known mistake has yet to run, perhaps in another worker.
+        if self._found:
             effect = f"this check has failed too: {finding.what}"
             more = [effect] if finding.what != self._found.what else []
             return attrs.evolve(self._found, history=(*self._found.history, *more))
@@ -165,7 +194,8 @@ class Causes:
         return attrs.evolve(finding, what=finding.what + cause, clause=clause)
 
     def _report(self, trial: Trial, clause: str, finding: Finding) -> None:
-        machine = trial.unstarted  # also for the finding's source
+        # This also caches the machine, which `Trial` needs to find the finding's source lines.
+        machine = trial.unstarted
         if (
             machine is not None
             and trial.is_key_value
@@ -182,7 +212,11 @@ class Causes:
         self._has_failed = self._found is not None and self._session.testsfailed > failures_before
 
     def _qualify_pass(self, trial: Trial, clause: str) -> None:
-        """Give a check the warnings of the first pass; it has no verdict on an empty state."""
+        """Add the first pass's warning to a check that has passed.
+
+        Mark the check as not tested instead if the workload is too weak to show its clause, for
+        example because no command was accepted.
+        """
         assert self._first_pass is not None
         if warning := self._first_pass.warnings.get(clause):
             trial.warn(*warning)

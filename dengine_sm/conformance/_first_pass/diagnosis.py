@@ -1,4 +1,4 @@
-"""Tests one history against the clauses, each before those that depend on it.
+"""Tests one history against the clauses, each clause before those that depend on it.
 
 Each test changes one circumstance of a plain run. So the first difference names its cause: a
 clock makes every later comparison fail, and a query that changes the state spoils a snapshot.
@@ -31,7 +31,7 @@ _PLAIN_TIME = Entry(0, 1, FIRST_TIME_MS, 1, b"")
 
 
 class Diagnosis:
-    """The tests of one history; only findings under one of `clauses` count."""
+    """Runs the first pass's tests on one history, and ignores findings outside of `clauses`."""
 
     def __init__(self, trial: Trial, history: History, clauses: Container[str]) -> None:
         self._trial, self._history, self._clauses = trial, history, clauses
@@ -46,29 +46,37 @@ class Diagnosis:
                 )
                 self.log += self._chunks[-1]
         self.results: list[ApplyResult] = []
-        """Of the plain run: single entries, and no other call."""
+        """The result of each entry in `plain_run`, which applies one entry at a time, without reads
+        between them.
+        """
         self._state: dict[str, Any] = {}
         self.states: list[dict[str, Any]] = []
-        """Before the first entry, and after each."""
+        """The answers of all reads before the first entry and after each entry, as `with_reads` saw
+        them.
+        """
 
     def run(self, tests: Sequence[_Test]) -> tuple[_Test, Finding] | None:
         """Return the first test that fails, and its finding."""
         try:
             for test in tests:
                 with Case(self._trial) as case:
-                    self._trial.clause = TESTS[test]  # a test may change it as it goes
+                    self._trial.clause = TESTS[test]  # a test may change the clause as it goes
                     test(self, case)
                 for finding in case.findings[:1]:
                     if (clause := finding.clause or self._trial.clause) in self._clauses:
                         return test, attrs.evolve(finding, clause=clause)
-                    if test is Diagnosis.plain_run:  # the others have nothing to compare with
+                    if test is Diagnosis.plain_run:  # the other tests need its results
                         return None
             return None
         finally:
             self._trial.discard()
 
     def plain_run(self, case: Case) -> None:
-        """No command or read raises, each entry has its result, and other machines stay empty."""
+        """Apply the entries one at a time, and keep the results and state for the other tests.
+
+        No command or read may raise, each entry must have its result, and a second machine that
+        gets no entries must stay empty.
+        """
         trial = self._trial
         bystander, driver = case.open(is_noted=False), case.open()
         trial.clause = self._clause_of_reads
@@ -94,7 +102,7 @@ class Diagnosis:
             case.expect_same("another instance gets no command, but shares the state", empty, now)
 
     def _one_by_one(self) -> list[EntryBlock]:
-        """Return chunks that reach the author's code as single entries."""
+        """Return the log in chunks such that the author's code gets one entry in each call."""
         if isinstance(self._trial.unstarted, Adapter):
             return self._chunks
         return [EntryBlock.of([entry]) for entry in self.log]
@@ -113,12 +121,12 @@ class Diagnosis:
         return "READ-5" if self._trial.workload.queries else "READ-1"
 
     def watched(self, case: Case) -> None:
-        """Applying looks at no clock, randomness, environment, file or network."""
+        """Test that applying uses no clock, randomness, environment, file or network."""
         if self.log and self._trial.subject.load:
             expect_log_alone(case, self._one_by_one())
 
     def repeated(self, case: Case) -> None:
-        """A second instance gives the same answers."""
+        """Test that a second instance gives the same results and state as in `plain_run`."""
         driver = case.open()
         results = driver.apply_all(self._one_by_one())
         where = "in a second instance"
@@ -132,7 +140,7 @@ class Diagnosis:
             case.expect_same(f"the state {where}", self._state, state)
 
     def with_reads(self, case: Case) -> None:
-        """Reads between the entries change nothing, and neither does a rejected command."""
+        """Test that neither reads between the entries nor rejected commands change the state."""
         self._trial.clause, driver = self._clause_of_reads, case.open()
         case.history.append(f"another run also reads before each entry: {self._names(driver)}")
         self.states, results = [driver.state()], []
@@ -152,7 +160,11 @@ class Diagnosis:
                 return
 
     def still_rejections(self) -> list[int]:
-        """Return the places of the rejected commands that cannot have noticed a later time."""
+        """Return the positions in `self.log` of the rejected commands that must change nothing.
+
+        These follow an accepted command, and come before the time first advances. At a later time,
+        the entry's time alone could change the state.
+        """
         places, has_begun = [], False
         for at, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
             if (entry.time_ms, entry.elapsed_ms) != (self.log[0].time_ms, self.log[0].elapsed_ms):
@@ -162,8 +174,8 @@ class Diagnosis:
         return places
 
     def in_chunks(self, case: Case) -> None:
-        """Longer chunks give the same results and state, and a snapshot has its checksum."""
-        if isinstance(self._trial.unstarted, Adapter):  # it gets single commands in any case
+        """Test that longer chunks give the same results and state, and a snapshot's checksum."""
+        if isinstance(self._trial.unstarted, Adapter):  # its class only ever gets single commands
             return
         driver = case.open()
         results = driver.apply_all(self._chunks)
@@ -182,12 +194,12 @@ class Diagnosis:
             has_its_checksum(case, *case.snapshot(driver))
 
     def elsewhere(self, case: Case) -> None:
-        """A process with another hash seed and time zone gives the same answers."""
+        """Test that a process with another hash seed and time zone gives the same answers."""
         if self._trial.subject.load:
             hash_seeds.expect_same_elsewhere(case, self._chunks)
 
     def with_reloads(self, case: Case) -> None:
-        """A replica that restarts or installs a snapshot gives the same answers."""
+        """Test that a replica that restarts or installs a snapshot gives the same answers."""
         case.findings += filter(
             None, [divergence.replay(self._trial, self._history.steps, self._reads)[0]]
         )
@@ -203,7 +215,9 @@ TESTS: dict[_Test, str] = {
     Diagnosis.elsewhere: "DET-1",
     Diagnosis.with_reloads: "SNAP-2",
 }
-"""The tests in their order, each with the clause that it begins with."""
+"""The tests of a `Diagnosis` in the order in which they run. Each has the clause under which its
+findings are reported, unless the test sets another.
+"""
 IN_PROCESSES = Diagnosis.watched, Diagnosis.elsewhere
 _NEED_PLAIN_RUN = Diagnosis.repeated, Diagnosis.with_reads, Diagnosis.in_chunks
 
@@ -216,7 +230,11 @@ def reason_of(result: ApplyResult) -> str:
 def shortest(
     trial: Trial, history: History, clauses: Container[str], test: _Test, finding: Finding
 ) -> Finding:
-    """Return a finding again, with as few steps as the time allows."""
+    """Shrink the history in which `test` has failed; return the finding of the shortest one.
+
+    Shrinking ends after `trial.shrinking_s`. If an earlier test fails on the short history, that
+    test's finding is returned instead.
+    """
     end_s = time.monotonic() + trial.shrinking_s
     tests = [Diagnosis.plain_run] * (test in _NEED_PLAIN_RUN) + [test]
 

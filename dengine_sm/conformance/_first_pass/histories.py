@@ -22,13 +22,13 @@ _MOST_EXAMPLES, _MOST_VALUES, _MOST_MALFORMED = 24, 8, 1000
 
 @attrs.frozen
 class History:
-    """Entries and reloads, and what else the kit needs to test them."""
+    """A history for a `Diagnosis`: entries, and points at which replicas restart or reload."""
 
     steps: Steps
     queries: Sequence[bytes] = ()
-    """Queries for the items that those of the workload do not name."""
+    """Extra queries for the items of this history that the workload's queries do not name."""
     uses_processes: bool = False
-    """Whether it also runs in another process if it passes here, which costs more."""
+    """Whether the history also gets the tests that need another process, which cost more time."""
 
 
 class Histories:
@@ -41,11 +41,12 @@ class Histories:
         self._examples = trial.given_examples or [*dict.fromkeys(self._commands)][:_MOST_EXAMPLES]
 
     def of_workload(self) -> Iterator[History]:
-        """Yield the examples in their order, then shuffled and varied, and on awkward days."""
+        """Yield histories of the example commands: in order, shuffled, varied, on awkward dates."""
         rng, examples, trial = self._rng, self._examples, self._trial
         again = self._entries(examples, FIRST_TIME_MS)
         yield History(self._steps(examples) + again, uses_processes=True)
-        if trial.is_key_value:  # its commands know no calendar, and are varied by their strategy
+        # Key-value commands do not depend on dates, and their strategy varies them already.
+        if trial.is_key_value:
             yield History(self._steps([], self._drawn(60)))
             return
         yield History(self._steps([*examples[::-1], *chain(*zip(examples, examples, strict=True))]))
@@ -57,11 +58,11 @@ class Histories:
             yield History(steps, uses_processes=size > 50)
 
     def with_many_items(self) -> Iterator[History]:
-        """Yield the accepted examples with a dozen other values in place of each of theirs.
+        """Yield histories that repeat the accepted examples with a dozen new values in one field.
 
         The other fields stay, so different keys get equal values. Each example runs for all values
-        before the next one, which may delete the items. The last history only repeats
-        examples after a reload, to exceed a capacity.
+        before the next example, which may delete the items. The last history only repeats examples
+        many times after a reload, to exceed a capacity.
         """
         accepted = [one for one, reason in self._tally.commands.items() if reason is None]
         examples = ([one for one in self._examples if one in accepted] or accepted)[:12]
@@ -82,7 +83,7 @@ class Histories:
         yield History(steps)
 
     def malformed(self) -> Steps:
-        """Return the examples with a missing or a wrong field, the likeliest mistakes first."""
+        """Return a history of examples with a missing or wrong field, likely mistakes first."""
         examples = self._examples[:_MOST_EXAMPLES]
         fields = [field for one in examples for field in fields_of(one) if field.form != "raw"]
         kinds = [*map(truncations, examples), *(field.mutants() for field in fields), FIXED]
@@ -105,7 +106,11 @@ class Histories:
     def _steps(
         self, still: Sequence[bytes], later: Sequence[bytes] = (), time_ms: int = FIRST_TIME_MS
     ) -> list[Entry | None]:
-        """Return commands at one time, then commands while time passes, and a few reloads."""
+        """Return a history of the commands `still` at one time, and then `later` while time passes.
+
+        None, which stands for a reload of the replicas, is inserted twice at random, and at the
+        end.
+        """
         settings = [command for chunk in self._trial.with_settings([]) for command, _ in chunk]
         steps, waited_ms = self._entries([*settings, *still], time_ms), 0
         for command in later:

@@ -29,23 +29,28 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError
 
 _MOST_LISTED = 3
-"""A strategy has no examples; if all its commands are rejected, the report shows this many."""
+"""The number of rejected commands that the report shows if a workload has a Hypothesis strategy
+instead of examples, and no command was accepted.
+"""
 
 
 class FirstPass:
-    """One search, which ends at its first finding under one of `clauses`."""
+    """Runs the short histories that precede the checks, until one of `clauses` has a finding."""
 
     def __init__(self, trial: Trial, clauses: Container[str] = CLAUSES) -> None:
         self._trial, self._clauses, self.tally = trial, clauses, Tally()
         self.warnings: dict[str, tuple[str, str]] = {}
-        """The arguments of `Trial.warn`, by clause."""
+        """For each clause, the warning that its check is to report, as the (what, remedy) of
+        `Trial.warn`.
+        """
 
     def run(self) -> Finding | None:
-        """Return the first mistake, with its clause."""
+        """Return the first finding, with the clause that it breaks; None if there is none."""
         trial = self._trial
         if clause := run_scenarios(trial):
             finding = attrs.evolve(trial.findings.popitem()[1], clause=clause)
-            return finding if clause in self._clauses else None  # the machine would only repeat it
+            # The histories are not run, because the machine would only repeat the engine's mistake.
+            return finding if clause in self._clauses else None
         histories = Histories(trial, self.tally)
         if found := next(filter(None, map(self._test, histories.of_workload())), None):
             return found
@@ -77,12 +82,16 @@ class FirstPass:
         return None
 
     def _look_for_warnings(self, diagnosis: Diagnosis) -> None:
-        """Warn of what is usually a mistake, although replicas agree."""
+        """Add warnings for behaviour that is usually a mistake, although all replicas agree.
+
+        Examples are a rejected command that affects a later result, and an attribute that a
+        snapshot loses.
+        """
         rejected, log = diagnosis.still_rejections(), diagnosis.log
         blanked = [
             attrs.evolve(one, data=b"") if at in rejected else one for at, one in enumerate(log)
         ]
-        with Case(self._trial) as case:  # the checks report an error
+        with Case(self._trial) as case:  # an error is ignored here, since the checks report it
             driver = case.open()
             self._ask(driver, diagnosis.states)
             results = driver.apply(EntryBlock.of(blanked))
@@ -105,7 +114,7 @@ class FirstPass:
                     )
 
     def _ask(self, driver: Driver, states: Sequence[Mapping[str, Any]]) -> None:
-        """Note which queries have an answer in any of the states, and why the others have none."""
+        """Note in the tally which queries were answered in any of `states`, and why others fail."""
         for query in self._trial.workload.queries:
             (name,) = query_reads([query])
             if any(state[name] is not QueryError for state in states):
@@ -114,13 +123,14 @@ class FirstPass:
                 driver.machine.handle_query(query)
             except QueryError as exc:
                 self.tally.queries.setdefault(query, shown(repr(str(exc))))
-                # The adapter turns any exception into this one; an author's own has no such cause.
+                # The adapter turns any exception into a `QueryError` that begins with the name of
+                # its cause. A `QueryError` that the author raises does not.
                 if (cause := exc.__cause__) and str(exc).startswith(type(cause).__name__):
                     what = f"the query {shown(query)} raises {describe_error(cause)}"
                     self.warnings.setdefault("READ-5", (what, "raise Rejected if that is meant"))
 
     def summary(self) -> dict[str, Any]:
-        """Return the field `exercised` of the report."""
+        """Return the report's field `exercised`: counts, and the examples that always failed."""
         tally, trial = self.tally, self._trial
         examples = trial.given_examples or (
             [] if tally.accepted else [*tally.commands][:_MOST_LISTED]
