@@ -1,1 +1,1 @@
-"""Hostile commands, which the kit derives from a workload's own."""
+"""Tests with commands derived from the workload's: hostile values, reloads and hash seeds."""

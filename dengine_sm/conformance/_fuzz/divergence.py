@@ -1,4 +1,4 @@
-"""Explains why replicas differ or raise: a short history, and a rejected command's trace."""
+"""Explains why replicas differ or raise: shrinks the history, and finds a rejection to blame."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ _RENEWAL: Sequence[Entry | None] = [None]
 def run_on_replicas(
     trial: Trial, chunks: Chunks, run: Callable[[Case, Replicas], None], reads: Reads | None = None
 ) -> None:
-    """Run a function on new replicas; keep its first difference or exception, in short form."""
+    """Call `run` with new `Replicas`, and keep its first finding, with a shrunk history."""
     steps: list[Sequence[Entry] | None] = []
     with Case(trial, trial.with_settings(chunks)) as case:
         replicas = Replicas(case, reads)
         steps = replicas.steps
         run(case, replicas)
-    if case.findings:  # later ones follow from the first, and have the same history
+    if case.findings:  # later findings follow from the first, and have the same history
         singles = [entry for step in steps for entry in step or _RENEWAL]
         trial.keep([_explained(case, singles, reads) or case.findings[0]])
     trial.discard()
 
 
 def shortened(steps: list[T], fails: Callable[[list[T]], object]) -> list[T]:
-    """Remove ever smaller runs of steps, as long as the rest fails."""
+    """Shrink a list of steps by removing ever smaller runs, as long as `fails` stays true."""
     size, end = max(len(steps) // 2, 1), len(steps)
     for _ in range(_MOST_REPLAYS):
         start = max(end - size, 0)
@@ -50,17 +50,27 @@ def shortened(steps: list[T], fails: Callable[[list[T]], object]) -> list[T]:
 
 
 def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Finding | None:
-    """Return the finding of the fewest entries and renewals; None if it depends on the chunks."""
+    """Shrink a failed history of replicas, and return the finding of the shortest one.
+
+    Return None if the machine logs effects, or if the failure does not recur with one entry in each
+    chunk.
+    """
     trial = case.trial
-    if trial.logs_effects or not replay(trial, steps, reads)[0]:  # an effect needs all before it
+    # A log of effects cannot be shrunk, because each effect needs all effects before it.
+    if trial.logs_effects or not replay(trial, steps, reads)[0]:
         return None
     return blame(trial, shortened(steps, lambda fewer: replay(trial, fewer, reads)[0]), reads)
 
 
 def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
-    """Return the finding of a short history, and the rejected command if that is its cause."""
+    """Replay a short history on replicas, and return its finding, if any.
+
+    If the replicas agree without one of the rejected commands, the finding names that command as
+    the cause, under APPLY-5.
+    """
     finding, rejected = replay(trial, steps, reads)
-    # Only a rejection before the replicas lost their memory can be what they have forgotten.
+    # A rejected command can be the cause only if the replicas were reloaded after it, and so have
+    # lost what it left in memory.
     renewed = max((at for at, step in enumerate(steps) if step is None), default=0)
     for at, entry in rejected.items():
         without = [*steps[:at], attrs.evolve(entry, data=b""), *steps[at + 1 :]]
@@ -76,13 +86,16 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
 def replay(
     trial: Trial, steps: Steps, reads: Reads | None
 ) -> tuple[Finding | None, dict[int, Entry]]:
-    """Return the first finding, and the rejected entries by their place among the steps."""
+    """Apply steps to new `Replicas`, one entry at a time, and reload them at each None.
+
+    Return the first finding or None, and the rejected entries by their positions in `steps`.
+    """
     rejected, index = {}, 0
     with Case(trial) as case:
         replicas = Replicas(case, reads)
         for at, step in enumerate(steps):
             if step is None:
-                if replicas.others:  # a replica that has diverged would be replaced unseen
+                if replicas.others:  # compare first, because `renew` replaces a diverged replica
                     replicas.compare()
                 replicas.renew()
             else:

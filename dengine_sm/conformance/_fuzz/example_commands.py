@@ -1,4 +1,4 @@
-"""Commands of a workload in states that accept them, as material for other commands."""
+"""Finds the fields of a workload's commands, from which the kit derives other commands."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _MOST_VERBS = 16
 
 @attrs.frozen
 class Example:
-    """A field of a command, and the commands that came before."""
+    """A field of a command, with the earlier commands that built the state in which it ran."""
 
     earlier: Sequence[bytes]
     command: bytes
@@ -31,7 +31,7 @@ class Example:
 
 
 def at_once(*chunks: Sequence[bytes]) -> Chunks:
-    """Return chunks of commands between which no time passes."""
+    """Return a history of the given chunks of commands, in which no time passes."""
     return [[(command, 0) for command in chunk] for chunk in chunks if chunk]
 
 
@@ -41,7 +41,8 @@ def find_examples(trial: Trial) -> list[Example]:
     runs: list[tuple[Sequence[bytes], bytes, bool]] = []
     for _ in range(_HISTORIES):
         commands = rng.choices(trial.commands, k=_LENGTH)
-        with Case(trial, trial.with_settings(at_once(commands))) as case:  # others report errors
+        # An exception is ignored here, because other checks report it.
+        with Case(trial, trial.with_settings(at_once(commands))) as case:
             driver = case.open()
             results = driver.apply_all(case.chunks)
             for at, result in enumerate(results[-_LENGTH:]):
@@ -54,7 +55,8 @@ def find_examples(trial: Trial) -> list[Example]:
     counts = Counter(label for command in labels for label in labels[command])
     # The kit cannot tell which field is the verb: any frequent value may be it.
     verbs = dict(counts.most_common(_MOST_VERBS))
-    if given := trial.given_examples:  # a variant has other names, and no other verb
+    # A variant of an example has other values but the same verb, so the examples have all verbs.
+    if given := trial.given_examples:
         verbs = {label: 1 for one in given for label in _labels(one, fields_of(one))}
     seen: set[Any] = set()
     ranked = []
@@ -69,13 +71,18 @@ def find_examples(trial: Trial) -> list[Example]:
 
 
 def by_kind(commands: Sequence[bytes]) -> list[list[bytes]]:
-    """Group the distinct commands by their most frequent label, which is usually the verb."""
+    """Group the distinct commands by their kind.
+
+    A command's kind is the most frequent of its `_labels`, which is usually its verb, such as
+    `add`.
+    """
     labels = {command: _labels(command, fields_of(command)) for command in dict.fromkeys(commands)}
     counts = Counter(label for command in commands for label in labels[command])
     kinds: dict[Any, list[bytes]] = {}
     for command in labels:
         kind = max(labels[command], key=counts.__getitem__, default=None)
-        # Rare ones share a group, or random bytes would be most of the kinds.
+        # Commands with rare labels share one group. Otherwise most groups would be commands of
+        # random bytes.
         kinds.setdefault(kind if counts[kind] > len(commands) / 50 else None, []).append(command)
     return [*kinds.values()]
 

@@ -22,10 +22,14 @@ from dengine_sm.entries import EntryBlock
 
 
 def vary_the_hash_seed(trial: Trial) -> None:
-    """Apply histories here and under other hash seeds; keep the first difference, in short form."""
+    """Compare this process with others that have other hash seeds, on random histories.
+
+    The first difference is added to the trial's findings, with a shrunk history.
+    """
     for hash_seed in range(1, 2 * trial.effort(2, 4, 12), 2):
         for _ in range(trial.if_fast(trial.effort(3, 20, 100))):
-            # After each chunk, all commands of one kind meet the state that it has left.
+            # Each mixed chunk is followed by a chunk with all commands of one kind, which probe the
+            # state that the mixed chunk has left.
             sweeps = at_once(*(kind[:100] for kind in trial.rng.choices(trial.kinds, k=16)))
             chunks = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]
             if found := _compare(trial, hash_seed, chunks):
@@ -43,7 +47,7 @@ def _compare(trial: Trial, hash_seed: int, chunks: Chunks) -> list[Finding]:
 
 
 def expect_same_elsewhere(case: Case, chunks: Sequence[EntryBlock], hash_seed: int = 1) -> None:
-    """Apply chunks here and in another process, and compare after each."""
+    """Apply chunks in this process and in another; compare results and state after each chunk."""
     driver = case.open()
     process = case.trial.spawn(replay, case.trial.directory(), chunks, hash_seed=hash_seed)
     where = "in a process with another hash seed"
@@ -56,7 +60,7 @@ def expect_same_elsewhere(case: Case, chunks: Sequence[EntryBlock], hash_seed: i
 def replay(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
 ) -> Iterator[tuple[list[ApplyResult], LogId, Mapping[str, Any]]]:
-    """Yield the results, `last_applied()` and the state after each chunk."""
+    """Apply chunks to a new machine; yield the results, `last_applied()` and state after each."""
     driver = subject.open(directory)
     for chunk in chunks:
         yield driver.apply(chunk), driver.last_applied(), driver.state()

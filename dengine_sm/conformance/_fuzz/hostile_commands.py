@@ -18,14 +18,17 @@ from dengine_sm.conformance._harness.trial import Trial
 _DAY_MS = 24 * 3600 * 1000
 _ODD_READS = key_reads(ODD_KEYS)
 _FOLLOWING = 14
-"""Commands of the workload that meet what a hostile one has left."""
+"""The number of ordinary commands that follow a hostile command, to reveal what it has left in the
+state.
+"""
 
 
 def attack_each_field(trial: Trial) -> None:
-    """Give each field each hostile value, in a state that accepts the original command."""
+    """Put each hostile value into each field of a command, in a state that accepts the original."""
     examples = [one for one in trial.examples if one.field.form != "raw"]
     examples = examples[: trial.effort(32, 200, 3000)]
-    examples += [one for one in trial.examples if one.field.form == "raw"]  # with few mutants
+    # Raw fields are all taken, because each has only a few mutants.
+    examples += [one for one in trial.examples if one.field.form == "raw"]
     queue = deque((one.earlier, one.command, deque(one.field.mutants())) for one in examples)
     commands = {one.command: one.earlier for one in examples}
     queue += [(earlier, one, deque(truncations(one))) for one, earlier in commands.items()]
@@ -36,7 +39,8 @@ def attack_each_field(trial: Trial) -> None:
 
 
 def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[bytes]]]) -> None:
-    # The fields take turns, so that one that accepts anything does not use up the runs.
+    # The fields take turns, because each accepted mutant ends a run. A field that accepts anything
+    # would otherwise use up all runs.
     for _ in range(trial.if_fast(trial.effort(100, 2000, 100_000))):
         if trial.findings or not queue:
             break
@@ -47,7 +51,11 @@ def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[b
 
 
 def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replicas) -> None:
-    """Apply mutants until one is accepted; later ones could overwrite what it has stored."""
+    """Apply hostile variants of a command until one is accepted; then reload and compare replicas.
+
+    It stops at the accepted variant, because later variants could overwrite what that one has
+    stored.
+    """
     for chunk in case.chunks:
         replicas.apply(chunk)
     following = case.trial.rng.choices(case.trial.commands, k=_FOLLOWING)
@@ -57,13 +65,14 @@ def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replic
         (result,) = replicas.propose(mutant)
         before, state = state, replicas.state()
         if result.succeeded:
-            replicas.propose(mutant)  # a sum may overflow only now
+            replicas.propose(mutant)  # a sum may overflow only when the value is added twice
             following.append(original)
             break
         if is_still:
             case.expect_same("state after a rejected entry", before, state)
     else:
-        following.insert(0, original)  # the most likely to meet a trace of its mutants
+        # The original command is the most likely to reveal what its rejected mutants have left.
+        following.insert(0, original)
     replicas.renew()
     for wait_ms, commands in ((1, following[:1]), (0, following[1:8]), (_DAY_MS, following[8:])):
         if wait_ms:
@@ -73,7 +82,10 @@ def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replic
 
 
 def attack_within_chunks(trial: Trial) -> None:
-    """Put mutants between valid commands, whose effects a rollback must keep."""
+    """Apply chunks that mix hostile and valid commands, and compare with one entry at a time.
+
+    The rollback of a hostile command must keep the effects of the valid commands in its chunk.
+    """
     if trial.findings:
         return
     examples = trial.examples[:100]
@@ -97,7 +109,7 @@ def attack_at_once(trial: Trial) -> None:
     rng, count = trial.rng, trial.if_fast(trial.effort(150, 3000, 30_000))
     originals = rng.choices(trial.commands, k=count // 10)
     mutants = [*chain.from_iterable(map(truncations, originals))]
-    if not trial.logs_effects:  # the arguments of an application are its strategies' to choose
+    if not trial.logs_effects:  # the arguments of a `Machine` come only from its strategies
         fields = chain.from_iterable(map(fields_of, originals))
         mutants += chain.from_iterable(field.mutants() for field in fields)
     commands = [*FIXED, *rng.choices(mutants, k=count), *rng.choices(trial.commands, k=count)]
@@ -107,7 +119,11 @@ def attack_at_once(trial: Trial) -> None:
 
 
 def look_for_traces(trial: Trial) -> None:
-    """Renew replicas after the workload's own rejections, in short histories from the start."""
+    """Check that rejections of the workload's own commands leave nothing behind in memory.
+
+    In short histories, replicas restart or install a snapshot after a rejection. They must then
+    still agree with a machine that keeps running.
+    """
     for _ in range(trial.if_fast(trial.effort(16, 120, 3000))):
         if not trial.findings:
             commands = trial.rng.choices(trial.commands, k=30)

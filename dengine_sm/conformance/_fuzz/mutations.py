@@ -15,7 +15,9 @@ import attrs
 from dengine_sm._base import codec
 
 _MARK = "\1field\1"
-"""Stands for a field while the rest of its command is encoded."""
+"""A placeholder for a field's value. The encoded command is split at it, into the bytes before and
+after the field.
+"""
 _WORD = re.compile(rb"[^\s:,;=|\0]+")
 _MOST_CHILDREN = 8
 _MOST_DEPTH = 4
@@ -28,7 +30,9 @@ _ODD_TEXTS = (
     *("\ufeffa", " a\u00a0 ", "a\udc80", "a\\nb\\", '"a', "a'b;--", "#a,b=c:d|e", "007", "a*%_"),
     "E\u0301\u0130\u00df\ufb01",
 )
-"""Texts that formats, parsers and collations alter; one that is refused must not hide another."""
+"""Texts that file formats, parsers and collations tend to alter. They are separate texts, so that a
+machine's refusal of one character does not hide a fault with another.
+"""
 ODD_KEYS = [text.encode(errors="surrogatepass") for text in _ODD_TEXTS]
 _OTHERS: tuple[Any, ...] = (None, True, [], {}, [1, "a"], [[]], {"a": {}}, "NaN", "x" * 70_000)
 _VALUES = (*_NUMBERS, *_TEXTS, *_OTHERS)
@@ -38,7 +42,9 @@ _DAY = re.compile(r"\d{4}-\d\d-\d\d")
 _DAYS = ("9999-12-31", "0001-01-01", "2024-02-29", "2023-02-30", "0000-00-00", "10000-01-01")
 _INSTANTS = ("9999-12-31T23:59:59-23:59", "0001-01-01T00:00:00+23:59", "2024-01-01T00:00:00")
 _DEPTHS = (600, 300, 5000)
-"""A parser accepts the lesser ones, where a copy or an encoder may not."""
+"""The depths of nested values to try. A parser accepts the two smaller depths, at which a copy or
+an encoder may still exceed the recursion limit.
+"""
 
 
 def _json(value: Any) -> bytes:
@@ -86,25 +92,26 @@ FIXED: Sequence[bytes] = (
 
 @attrs.frozen
 class CommandField:
-    """A place in a command that takes another value."""
+    """A field of an encoded command, with the bytes around it, so that it can be replaced."""
 
     form: str
-    """`json`, `cbor`, `word` or `raw`."""
+    """How the field is encoded: `json`, `cbor`, `word` or `raw`."""
     path: tuple[Any, ...]
-    """Names the same field in other commands."""
+    """The field's position within its command, which identifies the same field in other commands.
+    """
     value: Any
     before: bytes
     after: bytes
 
     def holding(self, value: str | bytes | int) -> bytes:
-        """Return the command with another value; a raw field takes a number."""
+        """Return the command with `value` in this field; a raw field takes a number."""
         if self.form == "raw":
             size = len(self.value)
             return self.before + int.to_bytes(int(value) % 256**size, size) + self.after
         return self.before + _ENCODERS[self.form](value) + self.after
 
     def with_odd_texts(self) -> list[bytes]:
-        """Return the command with each text that may break a format; none unless this is a text."""
+        """Return a variant of the command for each of `_ODD_TEXTS`, if this field is a text."""
         if self.form == "raw" or not isinstance(self.value, str | bytes):
             return []
         if isinstance(self.value, bytes):
@@ -114,7 +121,7 @@ class CommandField:
         ]
 
     def mutants(self) -> list[bytes]:
-        """Return the command with each hostile value."""
+        """Return a variant of the command for each hostile value in this field."""
         if self.form == "raw":
             values = _extremes(len(self.value))
         else:
@@ -124,14 +131,14 @@ class CommandField:
 
 
 def _extremes(size: int) -> list[bytes]:
-    """Return the ends of the ranges of integers and floats, in both byte orders."""
+    """Return the extreme integers and floats of `size` bytes, in both byte orders."""
     values = [b"\xff" * size, bytes(size), b"\x7f".ljust(size, b"\xff"), b"\x80".ljust(size, b"\0")]
     values += [struct.pack(">d", math.inf)] if size == 8 else []
     return list(dict.fromkeys(one for value in values for one in (value, value[::-1])))
 
 
 def _reshaped(value: Any) -> Iterator[Any]:
-    """Yield an object or array with an item missing, and with extra ones."""
+    """Yield variants of a dict or list, with an item missing or with extra items."""
     if isinstance(value, dict):
         for missing in list(value)[:_MOST_CHILDREN]:
             yield {key: item for key, item in value.items() if key != missing}
@@ -141,7 +148,7 @@ def _reshaped(value: Any) -> Iterator[Any]:
 
 
 def _lookalikes(value: Any) -> Sequence[str]:
-    """Return the extremes of a text that a machine may parse as a number or a date."""
+    """Return extreme numbers or dates as texts, if `value` is a text that looks like one."""
     text = value.decode("latin-1") if isinstance(value, bytes) else value
     if not isinstance(text, str):
         return ()
@@ -151,7 +158,7 @@ def _lookalikes(value: Any) -> Sequence[str]:
 
 
 def truncations(command: bytes) -> list[bytes]:
-    """Return a command cut short at several places, and with bytes after its end."""
+    """Return variants of a command that are cut short, or have extra bytes after their end."""
     ends = sorted({*range(1, len(command), 1 + len(command) // 12), max(len(command) - 1, 0)})
     return [*(command[:end] for end in ends), command + b"\0", command + b" x", command * 2]
 
@@ -190,7 +197,10 @@ def _structured(form: str, opcode: bytes, whole: Any) -> Iterator[CommandField]:
 
 
 def _places(value: Any, path: tuple[Any, ...]) -> Iterator[tuple[tuple[Any, ...], Any, Any]]:
-    """Yield the path and value of each part, and the whole with a mark in that place."""
+    """Yield (path, part, marked) for a decoded value and for each part that is nested in it.
+
+    `marked` is a copy of the whole value, with `_MARK` in place of the part.
+    """
     yield path, value, _MARK
     if len(path) >= _MOST_DEPTH:
         return

@@ -1,8 +1,9 @@
 """Finds the rare state that a snapshot or a restart changes (SNAP-2).
 
-A machine is reloaded all along short histories, and its Python objects are compared with those of
-the copy. A difference is no finding, because a correct `save` may sort. It marks a state that is
-worth probing with commands, and only a different answer fails.
+After each chunk of short histories, a machine is reloaded from a snapshot or by a restart, and its
+Python objects are compared with those of the reloaded copy. A difference is no finding, because a
+correct `save` may sort. It marks a state that is worth probing with commands, and only a different
+answer fails.
 """
 
 from __future__ import annotations
@@ -23,16 +24,24 @@ from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.entries import EntryBlock
 
 _NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
-"""The objects of these packages are not part of an author's state."""
+"""The packages whose objects are not part of a machine's state, and so are not compared after a
+reload.
+"""
 _MOST_OBJECTS, _MOST_ITEMS = 2000, 200
 
 
 _States = dict[frozenset[tuple[str, int]], list[Chunks]]
-"""Histories, by the attributes in which a reloaded copy differs, and roughly by how much."""
+"""Histories, grouped by how a reloaded copy differs after them. A key has the path of each
+attribute that differs, with the rough number of its differences.
+"""
 
 
 def reload_and_probe(trial: Trial) -> None:
-    """Reload many states; then probe them, with equal effort for each kind of difference."""
+    """Reload many states from snapshots, and probe them with commands for a changed answer.
+
+    The states are grouped by how their Python objects differ after the reload, and each group gets
+    the same number of probes.
+    """
     states: _States = defaultdict(list)
     changing: set[int] = set()
     for _ in range(trial.if_fast(trial.effort(10, 80, 1500))):
@@ -65,11 +74,15 @@ def _reload_each(chunks: Chunks, states: _States, case: Case, replicas: Replicas
 
 
 def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
-    """Reload a state, and apply commands; `changing` collects the kinds that change a state."""
+    """Build a state, reload the replicas, and compare their answers to further commands.
+
+    `changing` collects the positions in `trial.kinds` of the kinds of command that change a state.
+    """
     rng, kinds = case.trial.rng, case.trial.kinds
     replicas.apply(EntryBlock.of(case.log))
     replicas.renew()
-    # Commands that only answer or are rejected can all meet the very state that was reloaded.
+    # Commands that change nothing come first, so that they all run on the very state that was
+    # reloaded.
     before = _objects(replicas.steady.machine)
     for at in rng.sample(range(len(kinds)), min(len(kinds), 12)):
         if at not in changing:
@@ -85,7 +98,10 @@ def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
 
 
 def _objects(machine: object) -> dict[str, list[object]]:
-    """Return the types and values under each path of attributes, in the order of iteration."""
+    """Describe a machine's Python objects: the types and values found under each attribute path.
+
+    Items are listed in their order of iteration, so that a changed order is a difference.
+    """
     found: dict[str, list[object]] = defaultdict(list)
     seen: set[int] = set()
     with suppress(Exception):  # a thread of the machine may change a container meanwhile

@@ -17,7 +17,7 @@ _MOST_VARIANTS = 120
 
 
 def ordinary_fields(command: bytes) -> list[CommandField]:
-    """Return the fields that hold one value, without a first word that looks like a verb."""
+    """Return a command's fields that hold a single value, except a first word that is a verb."""
     fields = fields_of(command)
     words = [one for one in fields if one.form == "word"]
     if not command.decode(errors="surrogateescape").isprintable() and (
@@ -30,7 +30,7 @@ def ordinary_fields(command: bytes) -> list[CommandField]:
 
 
 def text_of(field: CommandField) -> str:
-    """Return a value as text, so that a word in a query equals a string or a number in JSON."""
+    """Return a field's value as text, so that a word compares equal to a JSON string or number."""
     if field.form == "raw":
         return str(field.value[0])
     if isinstance(field.value, bytes):
@@ -43,7 +43,7 @@ def text_of(field: CommandField) -> str:
 
 
 def similar_to(text: str) -> list[str]:
-    """Return values that a field probably takes if it takes this one."""
+    """Return other values that a field probably accepts if it accepts `text`."""
     if re.fullmatch(r"-?[0-9]{1,18}", text):
         others = [*map(str, [int(text) + 1, *_COUNTS])]
     elif re.fullmatch(r"-?[0-9]+\.[0-9]+", text):
@@ -67,7 +67,7 @@ def _holding(field: CommandField, text: str) -> bytes:
 
 
 def renamed(command: bytes, old: str, new: str) -> bytes:
-    """Return a command with another value in the first field that holds a given one."""
+    """Return a command with `new` in the first field that holds `old`, if there is such a field."""
     fields = (one for one in ordinary_fields(command) if text_of(one) == old)
     return next((_holding(field, new) for field in fields), command)
 
@@ -78,13 +78,17 @@ def values_in(commands: Iterable[bytes]) -> list[str]:
 
 
 def varied(examples: Sequence[bytes]) -> list[bytes]:
-    """Return the examples, repeated, and as many variants; these share a few new values."""
+    """Return variants of the example commands, and about as many copies of the examples.
+
+    The variants draw from only a few new values, so that they use the same items.
+    """
     rng, known, variants = Random(0), values_in(examples), []  # noqa: S311 - no secret
     for command in rng.choices(examples, k=_MOST_VARIANTS):
         for _ in range(rng.choice([1, 1, 2])):
             if fields := ordinary_fields(command):
                 text = text_of(field := rng.choice(fields))
-                # A value from another example makes commands meet, as in a transfer to oneself.
+                # A value from another example makes commands use the same item, as in a transfer to
+                # oneself.
                 met = [one for one in known if one[:1].isdigit() == text[:1].isdigit()]
                 command = _holding(field, rng.choice([*similar_to(text)[:8], *met[:8]]))
         variants.append(command)
