@@ -1,4 +1,4 @@
-"""A snapshot whose worker threads are delayed until very much has been written (SNAP-1)."""
+"""Tests a snapshot whose worker threads are delayed during very many writes (SNAP-1)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ _STALLED_S = 0.5
 
 
 class _Delaying(ThreadPoolExecutor):
-    """Delays a snapshot's work while chunks are applied, unless they seem to wait for that work."""
+    """An executor that delays the jobs of a snapshot until `released` is set.
+
+    It releases the jobs by itself if no chunk is applied for `_STALLED_S`, because the machine may
+    be waiting for the snapshot.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +51,8 @@ async def _snapshot(
     context.run(_IS_SNAPSHOT.set, True)
     asyncio.get_running_loop().set_default_executor(threads := _Delaying())
     writing = asyncio.create_task(machine.generate_snapshot_data(directory, last), context=context)
-    await asyncio.sleep(0)  # as a node does: the state is pinned now
+    # As in a node, the machine gets one turn of the event loop to pin its state.
+    await asyncio.sleep(0)
     try:
         for chunk in meanwhile:
             await machine.apply_chunk(chunk)

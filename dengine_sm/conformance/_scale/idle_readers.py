@@ -15,7 +15,10 @@ from dengine_sm.storage._store import directory_bytes
 
 
 def files_stay_small(trial: Trial) -> None:
-    """Make the same writes with and without a thread that has read, and is idle since."""
+    """Check that the files do not grow because a thread has read once, and then stays idle.
+
+    The same writes are made with and without such a thread.
+    """
 
     def open_engine(directory: Path) -> Any:
         engine = case.open_engine(directory).engine
@@ -43,7 +46,10 @@ def files_stay_small(trial: Trial) -> None:
 
 
 def _compare(case: Case, open_state: Callable[[Path], Any], writes: Sequence[Any]) -> None:
-    """Compare the sizes; `open_state` returns a function that writes, and one that reads."""
+    """Make the writes with and without an idle reader, and compare the peak sizes of the files.
+
+    `open_state` opens a directory, and returns a function that writes and a function that reads.
+    """
     peaks = []
     for has_reader in (False, True):
         write, read = open_state(directory := case.trial.directory())

@@ -23,17 +23,21 @@ REMEDY = "give Workload.grow or an example that adds an item; declare a fixed si
 PROBES = 12
 _MOST_FIELDS = 150
 _FIRST = 1000
-"""This offset makes the numbers differ from those of the workload, and makes them equally long."""
+"""The offset that is added to an item's number in its key. It makes the keys differ from those of
+the workload, and gives the first 9,000 the same length.
+"""
 
 
 @attrs.frozen
 class Growth:
-    """A way to add any number of items."""
+    """A way to add any number of items to a machine's state, with one command for each item."""
 
     command: Callable[[int, str], bytes]
-    """Returns the command for a number and a text, as `Workload.grow` does."""
+    """A function that returns the command that adds an item, given the item's number and a text for
+    it to hold, as `Workload.grow` does.
+    """
     earlier: Sequence[bytes] = ()
-    """Commands that must come first."""
+    """The commands that must be applied before the first command that adds an item."""
     key: Callable[[int], bytes] | None = None
     """Returns the key under which `get` finds an item, if that is known."""
 
@@ -43,7 +47,11 @@ class Growth:
 
 
 def find_growth(trial: Trial) -> Growth | None:
-    """Return how the state grows; by default, by new values in a field of a command."""
+    """Return a way to add items to the machine's state, or None if the kit finds none.
+
+    Without `Workload.grow`, the kit looks for a field of a command whose new values enlarge the
+    state.
+    """
     if trial.is_key_value:
         return Growth(_put, key=_key)
     if trial.workload.grow:
@@ -59,7 +67,10 @@ def find_growth(trial: Trial) -> Growth | None:
 
 
 def other_growths(trial: Trial, first: Growth) -> Iterator[Growth]:
-    """Yield ways to fill other tables: they add items although the known ways used their names."""
+    """Yield further ways to add items, each of which fills another collection of the state.
+
+    A way is new if it enlarges the state even after the known ways have added the same names.
+    """
     known = [*first.earlier, *first.commands(2 * PROBES)]
     for growth in _candidates(trial):
         commands = growth.commands(2 * PROBES)
@@ -79,8 +90,11 @@ def _candidates(trial: Trial) -> list[Growth]:
 
 
 def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
-    """Return what a dozen commands add to `len()` and to a snapshot's bytes; 0 if one fails."""
-    with Case(trial) as outer:  # turns an error of `grow` into no growth, too
+    """Return how much a dozen commands of `growth` add to `len()` and to a snapshot's bytes.
+
+    Return (0, 0) if one of these commands is rejected, or if anything raises.
+    """
+    with Case(trial) as outer:  # an exception, also from `grow`, counts as no growth
         commands = growth.commands(2 * PROBES, text)
         # The first dozen may replace a value by a longer one, which is no growth.
         chunks = at_once([*growth.earlier, *commands[:PROBES]], commands[PROBES:])

@@ -1,4 +1,4 @@
-"""Faults that begin at thousands of items, of chunks, or of entries in one chunk."""
+"""Checks for faults that need thousands of items, of chunks, or of entries in one chunk."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ def _history(trial: Trial) -> Chunks:
 
 
 def _cut(case: Case, size: int, singles: int = 0) -> list[EntryBlock]:
-    """Return the log with its last chunk cut into single entries, then into chunks of a size."""
+    """Return the case's chunks, with the last one split into chunks of `size` entries.
+
+    Its first `singles` entries each get a chunk of their own.
+    """
     entries = list(case.chunks[-1])
     parts = [[entry] for entry in entries[:singles]]
     parts += [entries[at : at + size] for at in range(singles, len(entries), size)]
@@ -49,13 +52,15 @@ def _cut(case: Case, size: int, singles: int = 0) -> list[EntryBlock]:
 
 def _many_chunks(case: Case) -> list[EntryBlock]:
     singles = case.trial.effort(1100, 2600, 70_000)
-    # An engine gets as many writes in a test of its own.
+    # A slow machine with an engine gets fewer chunks, because the engine's own checks make many
+    # writes too.
     return _cut(case, 500, case.trial.if_fast(singles) if case.trial.has_engine else singles)
 
 
 def _item_reads(trial: Trial) -> Reads:
-    """Return reads of the added items, which those of the workload do not know."""
-    if trial.growth is None or trial.growth.key is None or trial.is_key_value:  # it has scans
+    """Return a `get` for the items that `trial.growth` adds, which the workload's reads miss."""
+    # The scans of a key-value machine show all items anyway.
+    if trial.growth is None or trial.growth.key is None or trial.is_key_value:
         return {}
     step = 1 if trial.if_fast(5) == 5 else 37
     return key_reads(map(trial.growth.key, range(0, _count(trial), step)))
@@ -66,11 +71,14 @@ def _state(trial: Trial, driver: Driver) -> dict[str, Any]:
 
 
 def cut_a_long_log(trial: Trial) -> None:
-    """Apply a long log in usual chunks, as one, and in very many; report the apply rate."""
+    """Apply a long log in chunks of 100, as one chunk, and in very many chunks; compare them.
+
+    The apply rate is measured too, for the report.
+    """
     with trial.case(_history(trial)) as case:
         usual = case.open()
         results, lengths = _apply_timed(case, usual)
-        if trial.is_only_an_engine:  # it has had larger and more writes, compared with a dict
+        if trial.is_only_an_engine:  # the engine's own checks have made more and larger writes
             return
         state = _state(trial, usual)
         if trial.workload.model and not trial.logs_effects:
@@ -91,7 +99,10 @@ def cut_a_long_log(trial: Trial) -> None:
 
 
 def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[int]]:
-    """Return all results, and `len()` after each usual chunk of the long part."""
+    """Apply the case's log, with its last chunk split into usual ones, and report the apply rate.
+
+    Return the results of all entries, and the machine's `len()` after each of the usual chunks.
+    """
     chunks, first = _cut(case, _USUAL), len(case.chunks) - 1
     results = driver.apply_all(chunks[:first])
     lengths, rates = [], []
@@ -112,7 +123,7 @@ def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[in
 def _expect_all_items(
     case: Case, growth: Growth, lengths: Sequence[int], state: Mapping[str, Any]
 ) -> None:
-    """Expect `len()` to go on rising as it began, and `get` to find what it counts."""
+    """Expect `len()` to keep rising at its initial rate, and `get` to find every added item."""
     trial, step = case.trial, lengths[1] - lengths[0]
     expected = lengths[0] + step * (len(lengths) - 1)
     missing = [name for name in _item_reads(trial) if state[name] is None]
@@ -138,14 +149,18 @@ def _expect_whole_scan(case: Case, driver: Driver) -> None:
 
 
 def renew_a_large_state(trial: Trial) -> None:
-    """For each table: fill it, install a snapshot and restart, then add to it and change it."""
+    """Check that large states survive a snapshot and a restart, also under later commands.
+
+    This is repeated for each collection of the state that the kit knows how to fill.
+    """
     if trial.logs_effects and not trial.growth:
         return
     _renew(trial, _history(trial), _item_reads(trial))
     others = other_growths(trial, trial.growth) if trial.growth else ()
     for growth in islice(others, trial.effort(4, 8, 32)):
         if not trial.findings:
-            # Fewer items: the "table" may be one value, which each command rewrites.
+            # These collections get fewer items, because each may be one value that every command
+            # rewrites.
             commands = growth.commands(trial.effort(1100, 2600, 12_000))
             _renew(trial, at_once(growth.earlier, commands), {})
 
@@ -171,7 +186,10 @@ def kill_after_many_chunks(trial: Trial) -> None:
 
 
 def kill_after_odd_texts(trial: Trial) -> None:
-    """Do the same after texts that break a journal, which only a start after a kill may read."""
+    """Apply and flush commands with unusual texts, kill the process, and compare after a start.
+
+    Such texts may break a machine's journal, which it may read only at a start after a kill.
+    """
     if not (trial.is_key_value or trial.logs_effects):
         odd = [[*one.earlier, *one.field.with_odd_texts()] for one in trial.examples[:32]]
         _kill_after(trial, at_once([*chain(*odd), *trial.commands[:8]]), "a state with odd texts")
