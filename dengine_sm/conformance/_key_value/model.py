@@ -1,4 +1,4 @@
-"""The key-value machine as its specification has it, in dicts and lists."""
+"""A reference model of the key-value machine, written as simply as possible in dicts and lists."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ _ATTRIBUTES = {"create": "create_revision", "mod": "mod_revision"}
 
 
 class _RefusedError(Exception):
-    """The reason is its argument."""
+    """Raised when the model rejects a command; its argument is the value of the result."""
 
 
 @attrs.define
@@ -62,11 +62,13 @@ class _Lease:
     ttl_ms: int
     deadline_ms: int
     newest: tuple[int, bool, bytes | None] | None = None
-    """Sequence and result of a session's newest command."""
+    """For a session, the sequence number, success and result value of its newest command. It is
+    None for any other lease.
+    """
 
 
 class KeyValueModel:
-    """Keeps what every key was at every revision."""
+    """The reference model of the key-value machine; it keeps every key at every revision."""
 
     def __init__(self) -> None:
         self.revision = 1
@@ -81,15 +83,16 @@ class KeyValueModel:
         self._private_leases = 0
         self._middle, self._recent_bytes = -1, 0
         self._has_changed = False
-        """Whether the command has begun a revision."""
+        """Whether the present command has changed a key already, and so has begun a new revision.
+        """
         self._left = 0
-        """Bytes that the transaction may still return."""
+        """The number of bytes that the present transaction may still return."""
         self._rows_read = self._ranges = 0
 
     # What reads must return
 
     def live(self) -> dict[bytes, KeyValue]:
-        """Return the keys whose lease is not due."""
+        """Return the entries of all keys in key order, except those whose lease has expired."""
         due = {number for number, lease in self.leases.items() if lease.deadline_ms <= self._now}
         return {key: one for key, one in sorted(self.keys.items()) if one.lease not in due}
 
@@ -98,7 +101,7 @@ class KeyValueModel:
         return min((lease.deadline_ms for lease in self.leases.values()), default=None)
 
     def range(self, request: Range) -> RangeAnswer:
-        """Answer a range."""
+        """Return the expected answer to a `Range` request."""
         self._check_revision(request.revision)
         at = request.revision or self.revision
         keys: Mapping[bytes, KeyValue] = self.live()
@@ -236,7 +239,7 @@ class KeyValueModel:
         return holds, chosen
 
     def _in_range(self, key: bytes, end: bytes) -> list[KeyValue]:
-        """Return the keys of a range, after the end of their leases that are due."""
+        """Expire the overdue leases of the keys in a range, and return the entries that remain."""
         self._ranges += bool(end)
         if self._ranges > _SEARCHED_RANGES:
             self._expire(self._by_deadline())
@@ -383,7 +386,10 @@ class KeyValueModel:
         return len(attached)
 
     def _expire_some(self) -> None:
-        """End leases that are due, the earliest first; those with the most entries wait."""
+        """End the leases that are due, the earliest first, as each log entry does.
+
+        Once `_EXPIRE_PER_ENTRY` leases and keys have gone, the other leases wait for a later entry.
+        """
         ended = 0
         for number in self._by_deadline():
             if ended < _EXPIRE_PER_ENTRY:
@@ -393,7 +399,7 @@ class KeyValueModel:
         return sorted(self.leases, key=lambda one: (self.leases[one].deadline_ms, one % (1 << 64)))
 
     def _expire(self, numbers: Iterable[int]) -> int:
-        """End those leases that are due; return how many leases and keys have gone."""
+        """End each of the given leases that is due; return how many leases and keys have gone."""
         ended = 0
         for number in numbers:
             if number in self.leases and self.leases[number].deadline_ms <= self._now:
@@ -404,5 +410,5 @@ class KeyValueModel:
 
 
 def _size(key: bytes, value: bytes | None) -> int:
-    """Return the bytes of a stored key and its row."""
+    """Return the size in bytes of a stored key, and of its row unless `value` is None."""
     return len(key) + (key < b"\2") + (0 if value is None else _ROW_BYTES + len(value))

@@ -43,7 +43,7 @@ READS = {f"get({key!r})": methodcaller("get", key) for key in KEYS}
 
 
 class _Model(KeyValueModel):
-    """Answers all reads."""
+    """The key-value model, with the `state` method that a workload's `Model` needs."""
 
     def state(self) -> Mapping[str, Any]:
         """Return what each read must return."""
@@ -58,7 +58,7 @@ class _Model(KeyValueModel):
 
 
 def _commands() -> list[bytes]:
-    """Return commands to choose from, the simplest first; more important ones are there twice."""
+    """Return encoded commands to draw from, the simplest first; important ones are repeated."""
     puts = [Put(key, value) for key, value in product(KEYS, _VALUES)]
     expiring = [Put(key, b"1", ttl_ms) for key, ttl_ms in product(KEYS, (1, 10, 1000))]
     maybe = (None, *_VALUES)
@@ -121,7 +121,8 @@ def describe(command: bytes) -> str:
 @functools.cache
 def key_value_workload() -> Workload:
     """Return the workload of every key-value machine."""
-    from hypothesis import strategies as st  # not for the processes that only need `READS`
+    # Hypothesis is imported late, because some processes need only `READS`.
+    from hypothesis import strategies as st
 
     from dengine_sm.conformance.workload import Workload
 
