@@ -1,4 +1,4 @@
-"""What the process of a host does: it runs a node, or calls the plugin as a node does."""
+"""What the process of a `Host` does: it runs a node, or calls the plugin as a node does."""
 
 from __future__ import annotations
 
@@ -21,11 +21,13 @@ from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.storage._model import MismatchError
 
 _ROOM_BYTES = 10_000
-"""On a full disk, a write stores the bytes up to this offset, and the next one fails."""
+"""The limit on file size that simulates a nearly full disk. A write stores the bytes up to this
+offset, and the next write fails.
+"""
 
 
 def digest(data: bytes) -> str:
-    """Describe bytes briefly."""
+    """Return the length and a short hash of some bytes, to compare and show in their place."""
     return f"{len(data)} bytes, sha256 {hashlib.sha256(data).hexdigest()[:16]}"
 
 
@@ -39,12 +41,20 @@ def config_of(directory: Path, backup: str = "") -> NodeConfig:
 
 
 class Agent:
-    """Its coroutines are the requests that a `Host` takes. Without a plugin, it is the twin."""
+    """Runs a node in a test process; the kit calls its coroutines through `Host.ask`.
+
+    A subclass adds the plugin under test. This class itself uses no plugin, and serves as the
+    reference replica.
+    """
 
     stall_s = 6.0
-    """A store's timeout of a few seconds expires within a stall."""
+    """How long the fault "stall" blocks a call. It is long enough for a store's own timeout of a
+    few seconds to expire.
+    """
     pause: Callable[[], object]
-    """Tells the kit that a call is paused, and blocks until it is resumed; the host sets it."""
+    """A function that tells the kit that a call is paused, and blocks until the kit resumes the
+    call. The forked process of a `Host` sets it.
+    """
     node: Node
 
     def hidden(self, text: str) -> str:
@@ -52,7 +62,7 @@ class Agent:
         return text
 
     def build(self, directory: Path) -> Node:
-        """Return a node on the plugin."""
+        """Return an unstarted node for a data directory; a subclass makes it use the plugin."""
         return NodeBuilder(config_of(directory)).build()
 
     async def once(self, method: str, *arguments: Any) -> Any:
@@ -60,7 +70,7 @@ class Agent:
         raise NotImplementedError
 
     async def carry_on(self) -> None:
-        """Make the calls that a node makes all the time, on the connection of `once`."""
+        """Make a node's routine calls, to test that the connection of `once` survives a fault."""
 
     def outcome_of(self, error: Exception) -> str:
         """Return what a node concludes from an error of the plugin; see `Attempt.outcome`."""
@@ -78,7 +88,7 @@ class Agent:
         return [one.succeeded for one in await asyncio.gather(*map(self.node.propose, commands))]
 
     async def give_up(self, commands: list[bytes]) -> None:
-        """Cancel writes and reads, each later than the one before."""
+        """Start a write and a read for each command, and cancel them after ever longer delays."""
         for turns, command in enumerate(commands):
             calls = asyncio.gather(self.write([command]), self.state(), return_exceptions=True)
             for _ in range(3**turns):
@@ -98,7 +108,10 @@ class Agent:
         await purge(self.node)
 
     async def observe(self) -> None:
-        """Prepare for `attempt`, before the plugin starts any thread."""
+        """Create the `Tripwire` that `attempt` needs.
+
+        Call this before the plugin starts any thread, because only later threads are observed.
+        """
         self._tripwire = Tripwire()
 
     async def attempt(self, fault: str, point: int, is_opaque: bool, *request: Any) -> list[Any]:

@@ -26,7 +26,9 @@ from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.storage._model import MismatchError
 
 _PAUSE = 0
-"""The number of the messages that tell of a pause, and end it; requests count from 1."""
+"""The message number with which the agent announces a pause, and the kit ends the pause. Requests
+are numbered from 1.
+"""
 
 
 class HostDiedError(ProcessFailedError):
@@ -34,7 +36,10 @@ class HostDiedError(ProcessFailedError):
 
 
 class Host:
-    """Passes requests to an agent, which runs in this process until `fork`. They may overlap."""
+    """The kit's handle on an `Agent`, to which it passes requests, also several at once.
+
+    The agent runs in the test's process until `fork` moves it into a process of its own.
+    """
 
     def __init__(self, agent: Agent, timeout_s: float) -> None:
         self._agent, self._timeout_s = agent, timeout_s
@@ -48,7 +53,8 @@ class Host:
         ours, theirs = socket.socketpair()
         uninherited(lambda: ours)
         with theirs:
-            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # threads
+            # Python warns of a fork in a process that has threads.
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
                 self._pid = os.fork()
             if not self._pid:
                 try:
@@ -78,10 +84,12 @@ class Host:
         self._writer.write(_framed(_PAUSE, None))
 
     async def ask(self, method: str, *arguments: Any) -> Any:
-        """Run a coroutine of the agent; tuples arrive as lists.
+        """Run the agent's coroutine `method`, and return its result.
+
+        Arguments and results are sent between processes as CBOR, so tuples arrive as lists.
 
         Raises:
-            MismatchError, ProcessFailedError: it raised or hangs, or the process died.
+            MismatchError, ProcessFailedError: the coroutine raised or hangs, or the process died.
         """
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -105,7 +113,10 @@ class Host:
         return answer.result()
 
     async def kill(self) -> None:
-        """End the process, and wait until it has released its locks; or else stop the node."""
+        """Kill the agent's process, and wait until the process has released its locks.
+
+        If the agent was never forked, stop its node instead.
+        """
         was_alive, self.is_alive = self.is_alive, False
         if was_alive and self._pid:
             os.kill(self._pid, signal.SIGKILL)
@@ -131,8 +142,11 @@ async def _answer(agent: Agent, method: str, *arguments: Any) -> list[Any]:
 
 
 def _serve(agent: Agent, peer: socket.socket) -> None:
-    """Take requests until the kit has gone; this thread notices that also if the plugin hangs."""
-    gc.freeze()  # the objects of the test are not this process's to finalize
+    """Serve the kit's requests in the forked process, until the kit closes the socket.
+
+    The requests run in another thread, so this thread notices the end even if the plugin hangs.
+    """
+    gc.freeze()  # this process must not finalize the objects that it inherits from the test
     loop, sending, resumed = asyncio.new_event_loop(), threading.Lock(), threading.Semaphore(0)
 
     def send(number: int, message: Any) -> None:

@@ -1,4 +1,4 @@
-"""The steps that log stores and backup targets have in common, and the comparison with the twin."""
+"""The code that the checks NODES and RESTORE share: processes, faults and a reference replica."""
 
 from __future__ import annotations
 
@@ -41,19 +41,21 @@ class Attempt:
     """How a call with a fault has ended."""
 
     outcome: str
-    """One of these, or the name of an error that states a fact, such as `PurgedError`:
+    """The name of an error that states a fact, such as `PurgedError`, or one of these words:
 
-    returned: `value` is the result; otherwise it describes the error.
+    returned: `value` is the call's result. For any other outcome, `value` describes the error.
     in doubt: the call may have taken effect.
-    refused: it has certainly changed nothing.
-    broke: it raised an error that no node repeats a call for.
+    refused: the call has certainly changed nothing.
+    broke: the call raised an error after which a node does not retry.
     """
     value: Any = None
     operations: Sequence[str] = ()
     rival: Any = None
-    """What the rival returned."""
+    """The result of the competing calls (the rival) that ran during or after the call with the
+    fault.
+    """
     has_raced: bool = False
-    """Whether the rival began before the call ended."""
+    """Whether the competing calls (the rival) began while the call with the fault was paused."""
 
     @property
     def has_returned(self) -> bool:
@@ -64,9 +66,11 @@ Rival = Callable[[Host], Coroutine[Any, Any, Any]]
 
 
 class Disturbed(Protocol):
-    """Makes a call with a fault. `rival` runs while the call is paused, or else after it.
+    """A function that makes one call of the plugin with an injected fault, and judges its outcome.
 
-    `may_raise` names an error that is true; `in_a_race` one that only the rival can make true.
+    `rival` makes competing calls while the call is paused, or else after it. `may_raise` names an
+    error that the call may always raise. `in_a_race` names an error that it may raise only if the
+    rival ran during the call.
     """
 
     async def __call__(
@@ -75,11 +79,17 @@ class Disturbed(Protocol):
 
 
 class Life:
-    """One run of a history. The step "a b" is the coroutine `a`, with the argument "b"."""
+    """Runs one history of steps on real nodes that use a plugin, beside a reference replica.
+
+    A subclass defines the steps. The step named "a b" calls the coroutine `a` with the argument
+    "b".
+    """
 
     can_fork = True
     least_pause_s = 0.02
-    """A paused call may hold a lock that its rival waits for, so the pause has a limit."""
+    """The least time for which a paused call waits for the competing calls to finish. The pause
+    must have a limit, because the paused call may hold a lock that they wait for.
+    """
 
     def __init__(self, trial: BaseTrial, timeout_s: float, note: Note) -> None:
         self.trial, self.note, self._timeout_s = trial, note, timeout_s
@@ -87,18 +97,20 @@ class Life:
         self.numbers = itertools.count(1)
         self._hosts: list[Host] = []
         self._in_doubt: dict[bytes, bytes] = {}
-        """Commands without an answer, by key; the twin gets each once a node shows it."""
+        """The commands that no node has acknowledged, by the key that they put. The reference
+        replica gets such a command once a node shows its key.
+        """
         self._victim: Host | None = None
         self._rival_s, self._is_opaque = 0.0, False
         self.steps: list[Step] = []
-        """Those that have begun."""
+        """The steps of the history that have begun so far."""
 
     def agent(self) -> Agent:
         """Return an agent for the plugin."""
         raise NotImplementedError
 
     async def connect(self, host: Host) -> None:
-        """Prepare a host for direct calls of the plugin."""
+        """Prepare the agent of `host` for direct calls of the plugin."""
         raise NotImplementedError
 
     async def begin(self) -> None:
@@ -111,7 +123,7 @@ class Life:
         self.root = Path(tempfile.mkdtemp(dir=self.trial.root))
         try:
             async with Agent().build(self.root / "twin"):
-                pass  # so that no fork has to import what a node needs
+                pass  # this imports what a node needs, so that no fork has to import it
             self.twin = await self.host(Agent())
             await self.twin.ask("start", str(self.root / "twin"))
             self.note("the first start")
@@ -126,7 +138,10 @@ class Life:
             shutil.rmtree(self.root, ignore_errors=True)
 
     async def host(self, agent: Agent | None = None) -> Host:
-        """Return a new process."""
+        """Start a process for `agent`, or for a new agent of the plugin, and return its `Host`.
+
+        If `can_fork` is false, the agent stays in this process.
+        """
         # A request may make several calls, each with its own time limit.
         self._hosts.append(host := Host(agent or self.agent(), 3 * self._timeout_s))
         if self.can_fork:
@@ -134,20 +149,26 @@ class Life:
         return host
 
     def puts(self, *sizes: int) -> dict[bytes, bytes]:
-        """Return a command for a new key for each size of a value; all are in doubt at first."""
+        """Return a `Put` of a random value under a new key for each size, by key.
+
+        The commands count as in doubt until a node acknowledges them or shows their keys.
+        """
         values = {b"key %d" % next(self.numbers): self.rng.randbytes(size) for size in sizes}
         commands = {key: encode_command(Put(key, value)) for key, value in values.items()}
         self._in_doubt |= commands
         return commands
 
     async def commit(self, host: Host, commands: dict[bytes, bytes]) -> None:
-        """Give the commands of `puts` to a node, and to the twin once they are acknowledged."""
+        """Commit commands from `puts` on a node, then on the reference replica; compare results."""
         observed = await host.ask("write", [*commands.values()])
         expected = await self.twin.ask("write", [self._in_doubt.pop(key) for key in commands])
         expect("the results of commands, beside the reference replica's", expected, observed)
 
     async def compare(self, host: Host, what: str) -> None:
-        """Expect the twin's state on a node."""
+        """Expect the node of `host` to have the state of the reference replica.
+
+        The reference replica first gets those unacknowledged commands whose keys the node shows.
+        """
         observed = await host.ask("state")
         arrived = [self._in_doubt.pop(key) for key in observed if key in self._in_doubt]
         await self.twin.ask("write", arrived)
@@ -159,7 +180,11 @@ class Life:
     async def sweep(
         self, scenario: Callable[[Disturbed], Awaitable[None]], fault: str, is_costly: bool
     ) -> None:
-        """Run a scenario to list the I/O operations of its call; then with a fault at each."""
+        """Repeat a scenario, with `fault` at a different I/O operation of its call each time.
+
+        A first run without the fault lists the operations. If there are many, only a sample of them
+        gets the fault, and a smaller sample if the scenario `is_costly`.
+        """
         operations: list[str] = []
         for is_opaque in False, True:
             if not operations:
@@ -167,7 +192,8 @@ class Life:
                 await scenario(partial(self._attempt, fault, -1, operations))
         points = points_for(fault, operations)
         if fault == "fail" and WALK in operations and self.trial.profile == "quick":
-            # Test classes of such plugins passed in 0.4.0.
+            # A plugin that hides such errors passed in release 0.4.0, so the default profile does
+            # not fail it.
             points = [at for at in points if operations[at] != WALK]
             self.trial.partly_tested(
                 "errors that a glob or os.walk hides", "use the profile standard"
@@ -181,7 +207,7 @@ class Life:
             points = [points[int((at + offset) * len(points) / most)] for at in range(most)]
         for point in points:
             await scenario(partial(self._attempt, fault, point, operations))
-        if fault in ("cancel", "fail", "fill"):  # a node keeps using the connection
+        if fault in ("cancel", "fail", "fill"):  # a node keeps its connection after these faults
             await scenario(partial(self._attempt, fault, -1, operations))
             await (await self.victim()).ask("carry_on")
 
@@ -258,7 +284,10 @@ class Life:
 
 
 async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Sequence[Step]) -> None:
-    """Run a history in this event loop, and keep the shortest failure."""
+    """Run a history on a `Life` from `new`; if it fails, shrink it, and keep the finding.
+
+    The steps run in this event loop, while another thread directs the shrinking.
+    """
     loop, lives = asyncio.get_running_loop(), list[Life]()
 
     def live(steps: Sequence[Step], note: Note) -> None:

@@ -1,7 +1,8 @@
 """Runs an action between two I/O operations of a call, in whichever thread makes them.
 
-Other processes can see a change only through such an operation, so these are the points at which
-a kill, a rival or an error matters. Counting them, unlike a timer, works alike on every host.
+Other processes can see a change only through such an operation, so these are the points at which a
+kill, a competing call or an error matters. Counting the operations, unlike a timer, works alike on
+every host.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ _NOT_THE_PLUGIN = ("importlib", "linecache", "tokenize", "logging", "dengine_sm.
 _NO_PLUGINS = {"dengine_sm", *sys.stdlib_module_names}
 NETWORK = ("socket.", "ssl.")
 _UNSEEN = (".recv", ".recv_into", "ssl.read", ".connect", ".fsync")
-"""Operations that neither change the store nor look at it."""
+"""The endings of the names of I/O operations that neither change the store nor look at it, so that
+their timing does not matter to another process.
+"""
 _READS = (".read", ".scandir", ".listdir")
 _WAKEUPS = ("_write_to_self", "_read_from_self")
 
@@ -52,20 +55,27 @@ def _qualified(table: dict[str, str]) -> set[str]:
 
 
 WALK = "walk.scandir"
-"""A `scandir` inside `os.walk` or a glob, which hide its errors."""
+"""The operation name for a `scandir` inside `os.walk` or a glob, both of which hide its errors."""
 _MAY_FAIL = {*_qualified(_FALLIBLE), WALK}
 _OPERATIONS = _MAY_FAIL | _qualified(_OTHERS)
 _LOOKS = {"posix.stat", "posix.lstat"}
-"""These fail only in a lasting outage: `os.path.exists` and `makedirs` hide a single error."""
+"""The `stat` calls, which fail only during `Tripwire.cut_off`. They get no single error, because
+`os.path.exists` and `makedirs` would hide it.
+"""
 _NAMES = {one.partition(".")[2] for one in _OPERATIONS | _LOOKS}
 
 
 Action = Callable[[str, Any], object]
-"""Takes the name of an operation, and the file, socket or connection that it is made on."""
+"""A function that a `Tripwire` calls before an I/O operation. It takes the name of the operation,
+and the file, socket or connection that the operation is made on.
+"""
 
 
 class Tripwire:
-    """Observes this thread, and the threads that start later."""
+    """Counts I/O operations with a profile function, and runs an action before a chosen one.
+
+    It observes the thread that calls `arm`, and the threads that start after its construction.
+    """
 
     def __init__(self) -> None:
         self._operations: list[str] = []
@@ -75,7 +85,7 @@ class Tripwire:
         threading.setprofile(self._observe)
 
     def arm(self, point: int, action: Action, is_opaque: bool) -> None:
-        """Call `action` before the operation of this number.
+        """Start counting I/O operations, and call `action` before number `point`, counted from 0.
 
         With `is_opaque`, for a native driver whose I/O Python cannot see, each native call, return
         and `await` of the plugin counts as an operation.
@@ -85,7 +95,10 @@ class Tripwire:
         sys.setprofile(self._observe)
 
     def cut_off(self, file_code: int, network_code: int, duration_s: float) -> None:
-        """Let every operation that can fail do so with one of these errors, until `disarm`."""
+        """Make every I/O operation fail that can, for `duration_s` or until `disarm`.
+
+        Socket operations get the errno `network_code`, and file operations get `file_code`.
+        """
         end_s = time.monotonic() + duration_s
 
         def refuse(operation: str, owner: Any) -> None:
@@ -97,7 +110,7 @@ class Tripwire:
         self._name_of = partial(_io_operation, known=_OPERATIONS | _LOOKS)
 
     def disarm(self) -> list[str]:
-        """Return the names of the operations since `arm`."""
+        """Stop observing, and return the names of the I/O operations since `arm`."""
         self._action = None
         sys.setprofile(None)
         return self._operations
@@ -110,7 +123,9 @@ class Tripwire:
                     action(name, function.__self__ if event == "c_call" else None)
                 except Exception:
                     sys.settrace(self._observe_again)  # Python drops a profiler that raises
-                    frame.f_trace = self._observe_again  # it may retry without a call of Python
+                    # The frame may retry the operation without calling any Python function, so its
+                    # lines are traced too.
+                    frame.f_trace = self._observe_again
                     raise
 
     def _observe_again(self, *_: object) -> None:
@@ -147,10 +162,13 @@ def _plugin_step(frame: FrameType, event: str, function: Any) -> str:
 
 
 def points_for(fault: str, operations: Sequence[str]) -> list[int]:
-    """Return the points at which a fault can have another effect than at their neighbours."""
+    """Return the positions in a call's I/O operations at which a fault is worth injecting.
+
+    A position is left out if the fault would have the same effect as at a neighbouring position.
+    """
     if fault == "fail":
         return [at for at, one in enumerate(operations) if one in _MAY_FAIL]
-    if fault == "fill":  # it lasts to the end of the call
+    if fault == "fill":  # the disk stays full to the end of the call
         return [0] if operations else []
     if fault == "kill":  # after each change
         return [at for at, one in enumerate(operations, 1) if not one.endswith(_UNSEEN + _READS)]
@@ -159,7 +177,7 @@ def points_for(fault: str, operations: Sequence[str]) -> list[int]:
 
 
 def lacks_sync(operations: Sequence[str]) -> bool:
-    """Tell whether a call wrote a file and named it, and did nothing that could sync it."""
+    """Tell whether a call wrote a file and linked or renamed it, without anything that may sync."""
     made = {*operations} - {"fcntl.flock", "fcntl.lockf"}
     return (
         "io.write" in made
