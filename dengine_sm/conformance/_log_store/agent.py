@@ -22,7 +22,11 @@ def new_node(trial: StoreTrial, directory: Path, store: LogStore) -> Node:
 
 
 class StoreAgent(Agent):
-    """Runs a node on the log of a name, or calls the store of another log."""
+    """The agent of the check NODES, which does the kit's requests in another process.
+
+    It runs a node on the log `name`. It can also call the store directly, on a second log that
+    `connect` opens.
+    """
 
     def __init__(self, trial: StoreTrial, name: str) -> None:
         self._trial, self._name = trial, name
@@ -43,7 +47,7 @@ class StoreAgent(Agent):
         return StoreClient(self._trial, self._trial.subject.create(name), name, "store")
 
     async def connect(self, name: str) -> str:
-        """Open a log for `call`, and return its identity."""
+        """Open the log on which later direct calls of the store work, and return its identity."""
         self._client = await self._new_client(name).open()
         return self._client.identity.text
 
@@ -58,7 +62,11 @@ class StoreAgent(Agent):
             self._client.attempts = math.inf
 
     async def call(self, method: str, *arguments: Any) -> Any:
-        """Call the store with retries; `open` takes a name too, and closes the log again."""
+        """Call a method of the store, with retries while the store is unavailable.
+
+        The method "open" takes a log's name and an identity. It opens that log on a new connection,
+        closes it again, and returns the identity.
+        """
         client = self._client
         match method, arguments:
             case "open", (name, identity):
@@ -86,7 +94,7 @@ class StoreAgent(Agent):
         await self.call("tail", Place())
 
     async def records(self, after: list[int]) -> Any:
-        """Return the records from a place to the end; None if the next one was trimmed."""
+        """Return all records after a place; None if the first of them was trimmed."""
         try:
             return await self._client.read_to(await self.call("tail", after), Place(*after))
         except PurgedError:

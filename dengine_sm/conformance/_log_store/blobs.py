@@ -21,7 +21,7 @@ from dengine_sm.storage._model import MismatchError
 
 
 class _UploadError(Exception):
-    """The source of a blob fails."""
+    """Raised by the iterator of a blob's chunks, to interrupt `write_blob`."""
 
 
 async def _failing_chunks() -> AsyncIterator[bytes]:
@@ -31,7 +31,7 @@ async def _failing_chunks() -> AsyncIterator[bytes]:
 
 
 def digest(data: bytes | None) -> str:
-    """Describe what `read_blob` has returned."""
+    """Return the length and a short hash of a blob; "PurgedError" for None, a trimmed blob."""
     if data is None:
         return "PurgedError"
     return f"{len(data)} bytes, sha256 {hashlib.sha256(data).hexdigest()[:16]}"
@@ -71,7 +71,8 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
         await compare("a blob, read by another node", *blob)
     kept = [await write(second, 500, 500, 500)]
     kept += await together([write(first, *many), write(third, *many)])
-    # As a node does: the manifest is always newer than the oldest blob that is kept.
+    # Publish before the trim, as a node does, so that the manifest is newer than the oldest blob
+    # that is kept.
     await first.publish(b"kept")
     for reference in kept[0][0], kept[0][0], old[0][0]:
         await first.call("trim_blobs", reference)

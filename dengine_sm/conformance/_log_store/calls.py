@@ -1,4 +1,8 @@
-"""Each call that a node makes of a store, with its rival and what must hold after any fault."""
+"""The fault scenarios of the check NODES, one for each call that a node makes of a store.
+
+A scenario makes its call with a fault, lets a second caller (the rival) compete with it, and checks
+what must hold afterwards.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +31,18 @@ FAULTS = {
     "members": "cancel",
     "describe": "cancel",
 }
-"""The faults that can harm each scenario."""
+"""The faults to inject into each scenario. A scenario is the method of `Calls` that has this name.
+"""
 _MANIFEST_BYTES = 30_000
 """About the size of a manifest with the most snapshots that a node retains."""
 
 
 class Calls:
-    """The scenarios, on a log of their own. The witness is a process that no fault reaches."""
+    """The scenarios that inject a fault into one call of a store, each as a public method.
+
+    They use a log of their own. A process that gets no faults (the witness) prepares and checks
+    that log.
+    """
 
     def __init__(self, life: Life, trial: StoreTrial, name: str, identity: str) -> None:
         self._life, self._trial, self.name, self._identity = life, trial, name, identity
@@ -57,7 +66,7 @@ class Calls:
         return None if rows is None else [Record(*row) for row in rows]
 
     async def _catch_up(self) -> list[Record]:
-        """Expect exactly the records that were acknowledged since the last time."""
+        """Read and return the new records, which must be exactly those acknowledged meanwhile."""
         records = await self._records(self._place)
         require("records that no trim covers", records is not None, "all of them", "PurgedError")
         observed = [(one.position, one.data) for one in own(records or [])]

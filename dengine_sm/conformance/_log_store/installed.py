@@ -22,7 +22,7 @@ class TestLog(LogStoreTests):
 
     @pytest.fixture
     def store_subject(self, request: pytest.FixtureRequest) -> StoreSubject:
-        """Return its store."""
+        """Return the store of the installed log that the command line names."""
         option = request.config.getoption
         return installed_store(
             option("--dengine-sm-commit-log"), option("--dengine-sm-commit-log-option")

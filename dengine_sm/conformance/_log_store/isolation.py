@@ -13,7 +13,10 @@ from dengine_sm.storage._model import MismatchError
 
 
 class _Log:
-    """A log, and what it must have. Both logs use the same keys and names of nodes."""
+    """One of the two logs of the check STORE-11, with the contents that it must have.
+
+    Both logs use the same append keys and node names, so that a store could confuse them.
+    """
 
     def __init__(self, trial: StoreTrial, connection: StoreClient) -> None:
         self.trial, self.connection, self.name = trial, connection, connection.name
@@ -45,7 +48,7 @@ class _Log:
         self.start, self.written, self.blobs, self.calls = place_of(last), {}, self.blobs[-1:], {}
 
     async def compare(self, when: str) -> None:
-        """Look through a new connection, which has nothing in a cache."""
+        """Compare the log with its expected contents, on a new connection with empty caches."""
         try:
             other = await self.connection.another()
             expect(f"the identity {when}", self.connection.identity, other.identity)
@@ -66,7 +69,8 @@ class _Log:
 
 async def neighbours(trial: StoreTrial) -> None:
     """STORE-11: each log is made, filled, trimmed and closed beside the other."""
-    # With a digit more, "name" + "12" is also "name1" + "2".
+    # One name is the other plus a digit, so a store that appends numbers confuses "name" + "12"
+    # with "name1" + "2".
     stem, keys = random_name()[:-1], [trial.key() for _ in range(36)]
     long = _Log(trial, *await trial.new_log(1, trial.new_name(stem + "1")))
     await long.fill(keys[:12])
@@ -76,10 +80,11 @@ async def neighbours(trial: StoreTrial) -> None:
     await short.compare("beside an older log")
     await short.trim()
     await long.compare("after another log was trimmed")
-    await short.fill(keys[24:])  # its manifest has had the same versions
+    await short.fill(keys[24:])  # The manifests of the two logs have had the same version numbers.
     await long.compare("after another log was filled again")
     await long.fill(keys[12:])
-    await long.fill([trial.key() for _ in range(12)])  # its trims reach past the other's records
+    # The longer log gets more records, so that its trim covers all positions of the other log.
+    await long.fill([trial.key() for _ in range(12)])
     await long.trim()
     await short.compare("after another log was filled and trimmed")
     await _members(trial, long, short)

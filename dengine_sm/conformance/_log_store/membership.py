@@ -15,7 +15,9 @@ from dengine_sm.log.store import Identity, Member
 from dengine_sm.storage._model import MismatchError
 
 _NODE_NAMES = ("Host.example:/var/d ü/0", "host.example:/var/d ü/0", "host.example:/var/d ü/0 '%*>")
-"""These sorted names differ only by case, or by characters that patterns and queries use."""
+"""Node names, in sorted order, that differ only by case, or by characters that are special in
+patterns and queries.
+"""
 
 
 async def identity(trial: StoreTrial) -> None:

@@ -43,10 +43,14 @@ class _Writer:
         self.acknowledged: list[bytes] = []
         self.refused: list[bytes] = []
         self.worked_s = -math.inf
-        """When the last round began in which the node wrote, read, and reported no outage."""
+        """The `time.monotonic()` at the start of the last round in which the node wrote, read, and
+        reported no outage.
+        """
         self.problem = "no answer"
         self.is_stopped = False
-        """A store may swallow a cancellation, as `asyncio.wait_for` of Python 3.11 does."""
+        """Set to end `run`. Cancelling its task is not enough, because a store may swallow a
+        cancellation, as `asyncio.wait_for` of Python 3.11 does.
+        """
         self._cut: tuple[Direction, asyncio.Future[None]] | None = None
         self._trial, self._name, self._create = trial, name, create
         trial.cleanup.push_async_callback(self.proxy.close)
@@ -161,7 +165,7 @@ async def faults(trial: StoreTrial) -> None:
 
 
 async def _compare(watcher: StoreClient, writers: dict[str, _Writer]) -> None:
-    """Compare the log with what the nodes were told; a command in doubt may be there once."""
+    """Check that the log has each acknowledged command, no refused command, and none twice."""
     stored: Counter[bytes] = Counter()
     for record in await watcher.read_all():
         if record.kind == "log" and (fields := unpack_commands(record)):

@@ -1,4 +1,4 @@
-"""The check NODES: a seeded history of real nodes on the store, beside an undisturbed twin."""
+"""The check NODES: a seeded history of real nodes on the store, beside a reference replica."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dengine_sm.storage._model import MismatchError
 
 _STEPS = {"write": 3, "race": 1, "give_up": 1, "snapshot": 2, "restart": 1}
 _OVERHEAD_BYTES = 17 << 10
-"""A record has less than this beside the value of its command."""
+"""An upper bound for the bytes that a record needs besides the value in its `Put` command."""
 
 
 async def nodes(trial: StoreTrial) -> None:
@@ -60,7 +60,10 @@ async def nodes(trial: StoreTrial) -> None:
 
 
 async def _is_shared_by_forks(trial: StoreTrial) -> bool:
-    """Tell whether one fork reads what another wrote; the contract does not ask for that."""
+    """Tell whether a forked process can read what another has written to the store.
+
+    The contract does not require that, but the tests with kills need it.
+    """
     name, sign = trial.new_name(), ""
     with suppress(MismatchError, ProcessFailedError):
         for _ in range(2):
@@ -76,7 +79,7 @@ async def _is_shared_by_forks(trial: StoreTrial) -> bool:
 
 
 class StoreLife(Life):
-    """The life of a cluster, with a process for each node."""
+    """Runs the steps of the check NODES on a cluster, with a process for each node."""
 
     trial: StoreTrial
 

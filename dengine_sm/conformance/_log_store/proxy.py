@@ -20,17 +20,20 @@ class Direction(enum.Flag):
 
 
 class Proxy:
-    """Stands between one node and its servers.
+    """A TCP proxy between one node and its servers, which can silently hold back bytes.
 
-    A connection that was cut stays silent until `release`, also after `heal`. So does a real one
-    for a minute or more, because TCP doubles the pause between its retransmissions.
+    A connection that was cut stays silent until `release`, also after `heal`. A real connection
+    stays silent too, for a minute or more, because TCP doubles the pause between its
+    retransmissions.
     """
 
     def __init__(self) -> None:
         self._ports: dict[tuple[str, int], int] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._gates: list[tuple[Direction, asyncio.Event]] = []
-        """One for each direction of each connection; bytes pass while it is set."""
+        """An event for each direction of each connection. Bytes pass in that direction only while
+        the event is set.
+        """
         self._cut_for_new = Direction.NONE
 
     def route(self, host: str, port: int) -> int:
@@ -51,11 +54,11 @@ class Proxy:
                 gate.clear()
 
     def heal(self) -> None:
-        """Let new connections work."""
+        """Let new connections work again; those that were cut stay silent."""
         self._cut_for_new = Direction.NONE
 
     def release(self) -> None:
-        """Heal, and deliver the bytes that were held back."""
+        """Let all connections work again, and deliver the bytes that were held back."""
         self.heal()
         for _, gate in self._gates:
             gate.set()

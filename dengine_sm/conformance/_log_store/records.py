@@ -18,9 +18,11 @@ from dengine_sm.storage._model import MismatchError
 
 _PAUSES_S = (0, 0.0001, 0.0003, 0.001, 0.003, 0.01)
 _FAR = 1000
-"""A store adds fewer barriers than this during a check."""
+"""A distance that is certainly past the end of a log, because a store adds fewer barrier records
+than this during a check.
+"""
 _ALIKE_KEYS = (2, 10, 2**31 + 2, 2**32 + 2, 2**53, 2**53 + 1, 2**62 + 2, 2**63 - 2, 2**63 - 3)
-"""Keys that 32 bits or a float would confuse."""
+"""Append keys that a store would confuse if it kept them in 32 bits or in a float."""
 _ODD_DATA = (
     b"007",
     b"null",
@@ -32,14 +34,18 @@ _ODD_DATA = (
     b"{}",
     b"=",
 )
-"""Data that looks like a number, text to trim or escape, or an encoding."""
+"""Record data that a store might alter, because it looks like a number, like text to trim or
+escape, or like an encoding.
+"""
 
 Written = dict[int, tuple[str, bytes]]
-"""Kind and data, by the position that `append` returned."""
+"""The kind and the data of each record that a check has written, by the position that `append`
+returned.
+"""
 
 
 async def _cancelled(call: Awaitable[object], after_s: float) -> None:
-    """Cancel a call, unless it returns first."""
+    """Await a call, and cancel it if it has not returned after `after_s` seconds."""
     with suppress(TimeoutError):
         async with asyncio.timeout(after_s):
             await call
@@ -48,7 +54,7 @@ async def _cancelled(call: Awaitable[object], after_s: float) -> None:
 async def write_record(
     writer: StoreClient, written: Written, data: bytes, kind: str = "log"
 ) -> None:
-    """Append with a new key, and note the record."""
+    """Append a record with a new key, check that its position is new, and add it to `written`."""
     position, last = await writer.append(data, kind), writer.place.position
     holds = position > last and position not in written
     require("position of a new record", holds, f"an unused one after {last}", position)
@@ -56,7 +62,7 @@ async def write_record(
 
 
 async def _fill(writers: Sequence[StoreClient], written: Written, count: int) -> None:
-    """Append from all connections at once."""
+    """Append `count` records from each connection, with all connections writing concurrently."""
 
     async def write(writer: StoreClient, start: int) -> None:
         for number in range(start, start + count):
@@ -66,7 +72,7 @@ async def _fill(writers: Sequence[StoreClient], written: Written, count: int) ->
 
 
 def compare_records(what: str, written: Written, records: Sequence[Record]) -> None:
-    """Expect exactly the records that were written, and barriers."""
+    """Expect `records` to be exactly the written records, apart from the store's barriers."""
     observed = {one.position: (one.kind, one.data) for one in own(records)}
     for position in sorted({*written, *observed}):
         one, other = written.get(position), observed.get(position)
@@ -75,7 +81,7 @@ def compare_records(what: str, written: Written, records: Sequence[Record]) -> N
 
 
 async def compare_trimmed(reader: StoreClient, written: Written, kept: Record, end: int) -> None:
-    """Expect the records up to `end` that follow the position of a trim."""
+    """After a trim at the record `kept`, expect all written records that follow it, up to `end`."""
     later = {at: one for at, one in written.items() if at > kept.position}
     observed = await reader.read_to(end, place_of(kept))
     compare_records(f"after trim({kept.position})", later, observed)
@@ -222,7 +228,8 @@ async def _restart_during_appends(
     async def restart(count: int) -> None:
         while len(written) < count:  # noqa: ASYNC110 - the others are then in the middle of a call
             await asyncio.sleep(0)
-        # Not in a thread: a server that is set to end with its parent would end with that thread.
+        # The hook is not called in a thread, because a server that is set to end with its parent
+        # would end with that thread.
         if inspect.isawaitable(restarting := hook()):
             await restarting
 
@@ -263,7 +270,7 @@ async def tail(trial: StoreTrial) -> None:
     await write(writers[0], idle, 5)
     await together([write_all(), follow()])
     await ask(await idle.another())
-    await reader.read_to(highest, reader.place)  # nor may it be past the end
+    await reader.read_to(highest, reader.place)  # this fails if `tail` was past the end
 
 
 async def places(trial: StoreTrial) -> None:
@@ -344,7 +351,7 @@ async def trimming(trial: StoreTrial) -> None:
 
 
 async def is_trimmed(reader: StoreClient, after: Place, records: Sequence[Record]) -> bool:
-    """Tell whether the record after a place is trimmed; if not, it must be unchanged."""
+    """Tell whether the record after a place is trimmed; if it is not, expect it unchanged."""
     await reader.call("tail", after)
     try:
         observed = await reader.read_to(after.position + 1, after)

@@ -1,4 +1,4 @@
-"""The check SIZE: the clauses beyond the pages, batches and windows of a store."""
+"""The check SIZE: the clauses must hold for more data than a store's pages and batches take."""
 
 from __future__ import annotations
 
@@ -20,15 +20,23 @@ from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, pla
 from dengine_sm.log.store import Place, Record, StoreUnavailableError
 
 _LEAST = 1300
-"""The least number of records, and of chunks in a blob; it leaves over 1,024 between two trims."""
+"""The least number of records that the check writes, and of chunks in its large blob. It is chosen
+so that one trim deletes over 1,024 records.
+"""
 _ATTEMPTS = 40
-"""A store that loses every second call still gets a blob through in this many attempts."""
+"""How often the check tries to write or read its large blob. A store that loses every second call
+still gets the blob through in this many attempts.
+"""
 _RECORD_BYTES = 1024
-"""A store needs fewer bytes than this for a small record."""
+"""An upper bound for the bytes that a store needs for a small record."""
 
 
 class _Effort:
-    """Allows `_LEAST` writes, and then the profile's number for as long as its time lasts."""
+    """Decides how many records or chunks the check SIZE writes; `take` allows one more.
+
+    It allows `_LEAST` writes if the store has room. Further writes are allowed until the profile's
+    number or its time is reached.
+    """
 
     def __init__(self, trial: StoreTrial, what: str, room_bytes: float) -> None:
         self._trial, self._what, self._count = trial, what, 0
@@ -78,7 +86,9 @@ async def _records(
     async def write_all() -> None:
         await append_from_the_start()
         await together(map(write, writers))
-        await append_from_the_start()  # a search for its duplicate has a long way
+        # A store that searches for a duplicate from the given place now has to search the whole
+        # log.
+        await append_from_the_start()
         await write_record(writers[0], written, b"end")
 
     async def follow() -> None:
@@ -108,7 +118,7 @@ async def _records(
 
 
 async def _backlog(trial: StoreTrial, writer: StoreClient, reader: StoreClient) -> None:
-    """Read more bytes than fit into one answer of most servers."""
+    """Write and read back a backlog of more bytes than fit into one answer of most servers."""
     store, start = writer.store, reader.place
     total = int(min((5 if trial.scale == 1 else 20) << 20, store.max_bytes / 4))
     data = trial.rng.randbytes(min(store.max_record_bytes, total // 10))
@@ -125,7 +135,7 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
     chunks: list[bytes] = []
 
     async def many() -> AsyncIterator[bytes]:
-        for chunk in chunks:  # of an attempt that failed
+        for chunk in chunks:  # first repeat the chunks of an attempt that failed
             yield chunk
         while effort.take():
             chunks.append(trial.rng.randbytes(16))
@@ -142,7 +152,8 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
         observed = await reader.read_blob(large)
     writer.attempts = reader.attempts = math.inf
     expect(f"a blob of {len(chunks)} chunks", digest(b"".join(chunks)), digest(observed))
-    # Their numbers get one more digit. Equal chunks must not share what a trim deletes.
+    # There are enough blobs for their numbers to gain a digit. They have equal chunks, because a
+    # store that keeps those only once must not delete them in the trim of one blob.
     small = [[b"equal", b"equal", b"%d" % number] for number in range(11 * min(trial.scale, 10))]
     references = [await writer.write_blob(one) for one in small]
     await writer.publish(b"kept")

@@ -27,10 +27,14 @@ PLACEHOLDER = "{scratch}"
 _HIDDEN = "***"
 _PASSWORD = re.compile(r"://(?:[^:/@]*:)?([^/]+)@|password\s*=\s*(?:'([^']+)'|([^\s&;]+))", re.I)
 _LONG = 8
-"""Shorter text is taken for a secret only if the plugin declares it one: it may be any word."""
+"""The length from which an option's value is hidden as a possible secret. A shorter value may be
+any ordinary word, so it is hidden only if the plugin declares it a secret.
+"""
 
 RoutedFactory = Callable[[str, Callable[[str, int], int]], LogStore]
-"""Takes a log's name, and a function from a server's host and port to a port on 127.0.0.1."""
+"""A function that constructs a store which connects through a proxy. It takes a log's name, and a
+function from a server's host and port to the proxy's port on 127.0.0.1.
+"""
 
 
 @attrs.frozen
@@ -40,10 +44,14 @@ class StoreSubject:
     create: Callable[[str], LogStore]
     """Constructs a store for the log of a name."""
     restart: Callable[[], object] | None = None
-    """Kills all servers, and starts them again."""
+    """A function that kills all of the store's servers and starts them again; None if the kit
+    cannot do that.
+    """
     secrets: tuple[str, ...] = attrs.field(default=(), repr=False)
     create_routed: RoutedFactory | None = None
-    """Like `create`, for a store that reaches its servers through a proxy."""
+    """A function that constructs a store which reaches its servers through the kit's proxy; None if
+    the author gave none.
+    """
     can_fork: bool = True
     """Whether `create` may be called in a forked process."""
 

@@ -130,6 +130,6 @@ class LogStoreTests:
             trial.run(CHECKS[clause])
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Refuse to replace the checks: they would pass unseen."""
+        """Refuse a subclass that overrides the checks, which would pass without having run."""
         super().__init_subclass__(**kwargs)
         refuse_replacing(cls, ["test_clause"])

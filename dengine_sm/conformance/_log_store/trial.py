@@ -33,7 +33,7 @@ _HISTORY = 12
 
 
 def place_of(record: Record) -> Place:
-    """Return the place of a node that has read a record."""
+    """Return the `Place` of a record, from which a reader continues after that record."""
     return Place(record.position, record.tag)
 
 
@@ -61,7 +61,7 @@ class StoreTrial(BaseTrial):
     timeout_s = 30.0
     """The time limit for one call with its retries, one chunk of a blob, or one wait."""
     busy_share = 0.6
-    """A read that uses more than this share of a core while it waits is spinning."""
+    """The share of a CPU core above which a waiting read counts as a busy loop."""
     recovery_s = 10.0
     """The time in which a node must work again after a network fault."""
 
@@ -69,7 +69,9 @@ class StoreTrial(BaseTrial):
         super().__init__(profile, root, seed)
         self.subject, self.scale = subject, self.effort(1, 10, 100)
         self.refusal_s = 1.0 * self.scale
-        """The time to wait for a call that must fail: a store may first wait for its servers."""
+        """The time to wait for a call that must fail, since a store may wait for its servers before
+        it raises.
+        """
         self.cut_s: float = self.effort(5, 20, 60)
         """How long a network fault lasts."""
         self.names: list[str] = []
@@ -112,12 +114,12 @@ class StoreTrial(BaseTrial):
         return result
 
     def new_name(self, name: str = "") -> str:
-        """Note the name of a scratch log; by default a new one, which any server accepts."""
+        """Add a scratch log's name to `self.names` and return it; by default, a random name."""
         self.names.append(name or random_name())
         return self.names[-1]
 
     def connection(self, name: str) -> StoreClient:
-        """Return a connection that is not open; it is closed after the check."""
+        """Return an unopened connection to the log `name`, which is closed after the check."""
         store = self.subject.create(name)
         check_store(store)
         made = StoreClient(self, store, name, f"store{next(self._numbers)}")
@@ -125,7 +127,10 @@ class StoreTrial(BaseTrial):
         return made
 
     async def new_log(self, count: int, name: str = "") -> list[StoreClient]:
-        """Make a scratch log by opening some connections at once; refuse one that is not new."""
+        """Create a scratch log by opening `count` connections at once, and return the connections.
+
+        The check ends if the log shows signs of earlier use.
+        """
         name = name or self.new_name()
         connections = [self.connection(name) for _ in range(count)]
         await together(one.open() for one in connections)
@@ -134,7 +139,7 @@ class StoreTrial(BaseTrial):
         return connections
 
     def refuse(self, why: str) -> NoReturn:
-        """Stop before a log that may be in use gets damaged."""
+        """End the check with a finding, before it writes to a log that may be in use."""
         observed = f"{why}; the kit wrote nothing to it"
         raise MismatchError("a scratch log", "a new log for each scratch name", observed)
 
@@ -149,13 +154,19 @@ class StoreClient:
     def __init__(self, trial: StoreTrial, store: LogStore, name: str, label: str) -> None:
         self.store, self.name, self.label, self._trial = store, name, label, trial
         self.attempts = math.inf
-        """A call raises `StoreUnavailableError` when it has failed this often."""
+        """The number of failed attempts after which a call gives up, and raises
+        `StoreUnavailableError`.
+        """
         self.identity = Identity("", 0)
         self.place = Place()
         """The place of the record that was read last."""
 
     async def _ask(self, what: str, call: Callable[[Paced], Awaitable[T]]) -> T:
-        """Repeat a call; it passes the chunks of a blob through its argument."""
+        """Repeat a call of the store while it is unavailable, within the trial's time limit.
+
+        `call` gets a function with which to wrap the chunks of a blob, so that each new chunk
+        restarts the time limit. The outcome is added to the trial's history.
+        """
         what, cause, outcome = f"{self.label}.{what}", "no answer", "was cancelled"
         furthest = failures = 0
 
@@ -222,7 +233,7 @@ class StoreClient:
         return await self._trial.connection(self.name).open(self.identity.text)
 
     async def sign_of_use(self) -> str:
-        """Return what shows that the log is not new; empty if it is."""
+        """Return a sign that the log was used before, such as "records"; empty for a new log."""
         if (await self.call("read_manifest"))[0]:
             return "a manifest"
         if await self.call("members"):
@@ -243,7 +254,7 @@ class StoreClient:
         return position
 
     async def read(self, after: Place) -> Sequence[Record]:
-        """Read once, and check the positions."""
+        """Call the store's `read` once, and check that the records have consecutive positions."""
         records: Sequence[Record] = await self.call("read", after)
         for expected, record in enumerate(records, after.position + 1):
             expect(f"position of the record after {expected - 1}", expected, record.position)
@@ -269,7 +280,7 @@ class StoreClient:
         await self.call("swap_manifest", manifest, (await self.call("read_manifest"))[1])
 
     async def write_blob(self, chunks: Sequence[bytes] | Callable[[], AsyncIterator[bytes]]) -> Any:
-        """Write a blob, and return its reference as another node gets it."""
+        """Write a blob; return its reference encoded and decoded, as another node would get it."""
         source = chunks if callable(chunks) else partial(chunks_of, chunks)
         reference = await self._ask(
             "write_blob(...)", lambda paced: self.store.write_blob(paced(source()))
@@ -290,7 +301,7 @@ class StoreClient:
 
 
 def own(records: Iterable[Record]) -> list[Record]:
-    """Leave out the barriers that a store may add."""
+    """Return the records without the barrier records that a store may add by itself."""
     return [one for one in records if one.kind != "barrier"]
 
 

@@ -1,7 +1,7 @@
 """The check of STORE-10: a read sleeps while there is no record, and wakes when there is one.
 
-The limits are far from what a sound store needs, and each has several attempts, so that a busy
-computer does not fail it.
+The time limits are far above what a sound store needs, and each measurement has several attempts,
+so that a busy computer does not fail the check.
 """
 
 from __future__ import annotations
@@ -18,9 +18,13 @@ from dengine_sm.storage._model import MismatchError
 
 _LEAST_WAIT_S = 0.0009
 _POLL_S = 0.009
-"""A read that takes so long has waited, however far the servers are."""
+"""A read that takes at least this long counts as having waited, however long a round trip to the
+servers takes.
+"""
 _READS = 100
-"""The check looks at this many reads, once one of them was fast."""
+"""The number of reads of an idle log that the check measures, if any read was faster than
+`_POLL_S`.
+"""
 _MOST_DELAY_S = 0.5
 _ATTEMPTS = 4
 
@@ -51,7 +55,10 @@ async def _seconds(call: Awaitable[object]) -> float:
 
 
 async def _idle(trial: StoreTrial, reader: StoreClient) -> None:
-    """Read again and again, as a node does."""
+    """Read an idle log again and again, as a node does, and expect the reads to wait.
+
+    They must neither return at once, nor block the event loop, nor keep a CPU core busy.
+    """
     round_trip_s = min([await _seconds(reader.call("read_manifest")) for _ in range(5)])
     reads_s: list[float] = []
     turns = 0
