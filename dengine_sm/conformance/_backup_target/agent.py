@@ -26,7 +26,11 @@ from dengine_sm.node._internal import core_of
 
 
 class TargetAgent(Agent):
-    """Runs a node with the backup of a name, or calls the target of another backup."""
+    """The agent of the check RESTORE, which does the kit's requests in another process.
+
+    It runs a node that writes to the backup `name`. It can also call the target directly, on a
+    second backup that `connect` opens.
+    """
 
     def __init__(self, open_backup: Open, name: str, hide: Callable[[str], str]) -> None:
         self._open, self._name, self._hide = open_backup, name, hide
@@ -51,7 +55,7 @@ class TargetAgent(Agent):
         await _patiently(super().purge)
 
     async def restore(self, directory: str) -> None:
-        """Fill a data directory that may take the backup over."""
+        """Restore the backup into a data directory, whose node may become the backup's writer."""
 
         def restore() -> None:
             with closing(Retrying(self._open(self._name))) as target, TemporaryDirectory() as files:
@@ -64,11 +68,11 @@ class TargetAgent(Agent):
         await asyncio.to_thread(despite_expiry, restore)
 
     async def connect(self, name: str) -> None:
-        """Open a backup for `call`."""
+        """Open the backup on which later direct calls of the target work."""
         self._target = Retrying(self._open(name))
 
     async def visit(self, name: str) -> None:
-        """Open and close a backup, as a tool does beside the writer."""
+        """Open, list and close a backup, as a tool does while a node writes to the backup."""
 
         def visit() -> None:
             with closing(Retrying(self._open(name))) as target:
@@ -81,11 +85,16 @@ class TargetAgent(Agent):
         return await asyncio.to_thread(_result, self._target.target, method, *arguments)
 
     async def in_outage(self, codes: list[int], duration_s: float, *call: Any) -> Any:
-        """Call the target while its store is unreachable; None for an error that claims no fact."""
+        """Call the target once while all of its I/O fails, and return its answer.
+
+        `codes` has the errno for files and the errno for sockets. `ObjectExistsError` and
+        `ObjectMissingError` are returned by their names, and any other error as None.
+        """
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         restore = partial(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         timer = asyncio.get_running_loop().call_later(duration_s, restore)
-        if errno.EMFILE in codes:  # this also reaches a native driver, whose I/O Python cannot see
+        # A limit on open files also affects a native driver, whose I/O Python cannot see.
+        if errno.EMFILE in codes:
             resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
         self._tripwire.cut_off(codes[0], codes[1], duration_s)
         try:
@@ -100,7 +109,10 @@ class TargetAgent(Agent):
             restore()
 
     async def call(self, method: str, *arguments: Any) -> Any:
-        """Call the target with retries; an error that states a fact is returned by its name."""
+        """Call a method of the target with retries, and return a summary of its result.
+
+        `ObjectExistsError` and `ObjectMissingError` are returned by their names.
+        """
         try:
             return await asyncio.to_thread(_result, self._target, method, *arguments)
         except (ObjectExistsError, ObjectMissingError) as error:
@@ -108,7 +120,10 @@ class TargetAgent(Agent):
 
 
 async def _patiently(call: Callable[[], Awaitable[None]]) -> None:
-    """Go on waiting where a node reports a slow target as an outage; the host limits the time."""
+    """Repeat a call for as long as the node reports that the backup target does not answer.
+
+    The target may only be slow. The timeout of `Host.ask` limits the total time.
+    """
     while True:
         try:
             return await call()

@@ -1,4 +1,4 @@
-"""The checks over a URL, which `dengine-sm conformance --backup` gives to pytest."""
+"""The test class that `dengine-sm conformance --backup` runs on the target at a URL."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The check RESTORE: a seeded history of a real node with a backup, beside an undisturbed twin.
+"""The check RESTORE: a seeded history of a real node with a backup, and a reference replica.
 
-A node ships about one object a second, and seldom meets a rival. So the history also calls the
-target directly, on a neighbouring backup whose twin is a dict.
+A node ships about one object a second, and seldom competes with another writer. So the history also
+calls the target directly, on a second backup whose expected objects are kept in a dict.
 """
 
 from __future__ import annotations
@@ -36,22 +36,28 @@ _FAULTS = {
     "list": "fail pause",
     "delete": "kill fail pause",
 }
-"""The faults that can harm each scenario."""
+"""The faults to inject into each scenario. A scenario is the method of `TargetLife` that has this
+name after an underscore.
+"""
 _OUTAGES = (
     (errno.EIO, errno.ECONNREFUSED, "list read create delete"),
     (errno.EACCES, errno.ETIMEDOUT, "list read create delete"),
     (errno.EMFILE, errno.ECONNRESET, "list read create delete"),
     (errno.ENOENT, errno.EHOSTUNREACH, "list create"),  # for one object, ENOENT means "missing"
 )
-"""The error of each file operation and of each socket operation, and the calls that get them."""
+"""The outages to simulate. Each has the errno for file operations, the errno for socket operations,
+and the methods of the target to call during it.
+"""
 _EXISTS, _MISSING = "ObjectExistsError", "ObjectMissingError"
 _ALIKE = ("a_b", "a-b", "a.b", "a/b", "1", "01", "1.0")
-"""Names that a pattern, a flat folder or a number would confuse."""
+"""Object names that a target would confuse if it used them as patterns, flattened their folders, or
+parsed them as numbers.
+"""
 _CONTENTS = (b"", b"007", b" a\r\n", b"a\0\0", gzip.compress(b"a", mtime=0), bytes(1 << 16))
 
 
 async def check_life(trial: BaseTrial, open_backup: Open, hide: Callable[[str], str]) -> None:
-    """Run the history, and keep its finding."""
+    """Run the check RESTORE on a random history of steps, and add any finding to the trial."""
     counts = {name: count * trial.effort(1, 3, 15) for name, count in _STEPS.items()}
     counts |= {f"disturb {call} {one}": 1 for call in _FAULTS for one in _FAULTS[call].split()}
     # The large steps come last, because they would slow all others.
@@ -60,7 +66,7 @@ async def check_life(trial: BaseTrial, open_backup: Open, hide: Callable[[str], 
 
 
 class TargetLife(Life):
-    """The life of a node with a backup, with a new process for each start."""
+    """Runs the steps of the check RESTORE on a node with a backup; each start is a new process."""
 
     def __init__(
         self, trial: BaseTrial, open_backup: Open, hide: Callable[[str], str], note: Note
@@ -208,7 +214,7 @@ class TargetLife(Life):
             await self._expect_list(reader, prefix)
 
     async def outage(self) -> None:
-        """Cut the store off for whole calls, so that a target's own retries fail too."""
+        """Call each method of the target while all I/O fails, so that its own retries fail too."""
         await self._expect_create(self.witness, "kept", b"x")
         for *codes, methods in _OUTAGES:
             for method in methods.split():
@@ -218,12 +224,13 @@ class TargetLife(Life):
         name, host = f"outage{next(self.numbers)}", await self.victim()
         if method != "create":
             await self._expect_create(self.witness, name, b"x")
-        await self._expect_list(host, "")  # it has seen the backup, and is connected
+        # The target connects and sees the backup before the outage.
+        await self._expect_list(host, "")
         errors = " or ".join(errno.errorcode[code] for code in codes)
         self.note(f"{method}() runs while every I/O operation fails with {errors}")
         arguments: Any = {"list": [""], "create": [name, b"x"]}.get(method, [name])
         answer = await host.ask("in_outage", codes, self.trial.effort(1, 5, 20), method, *arguments)
-        await host.kill()  # with any request that the target has kept for later
+        await host.kill()  # this also ends any request that the target has kept for later
         stored = await self.witness.ask("call", "read", name)
         true = {
             "list": sorted(self._objects),
@@ -234,7 +241,7 @@ class TargetLife(Life):
         observed = "it returns, and has had no effect" if answer == "done" else answer
         what = f"{method}() hides an outage"
         if answer == [] and errno.ENOENT in codes and self.trial.profile == "quick":
-            # Test classes of such plugins passed in 0.4.0.
+            # Such a target passed in release 0.4.0, so the default profile does not fail it.
             what = "outages: list() is empty if the directory vanishes, as on an unmounted disk"
             self.trial.partly_tested(what, "use the profile standard")
         else:
@@ -257,11 +264,11 @@ class TargetLife(Life):
         return self.rng.randbytes(100_000)
 
     async def _create_large(self, disturbed: Disturbed, name: str, other: str) -> None:
-        """Many stores upload an object of over 8 MiB in parts."""
+        """Run `_create` with an object of over 8 MiB, which many stores upload in parts."""
         await self._create(disturbed, name, other, 85)
 
     async def _create(self, disturbed: Disturbed, name: str, _: str, times: int = 1) -> None:
-        """A rival looks at the name, and then wants it too."""
+        """Disturb a `create`, while a second caller lists, reads and creates the same name."""
         ours, theirs = self._content() * times, self._content()
 
         async def rival(host: Host) -> str:
@@ -273,17 +280,22 @@ class TargetLife(Life):
 
         attempt = await disturbed("create", name, ours, rival=rival, may_raise=_EXISTS)
         if attempt.has_returned and lacks_sync(attempt.operations):
-            is_tolerated = self.trial.profile == "quick"  # such a test class passed in 0.4.0
+            # Such a target passed in release 0.4.0, so the default profile does not fail it.
+            is_tolerated = self.trial.profile == "quick"
             require("the file of a new object", is_tolerated, "an fsync", attempt.operations)
             what = "durability: create syncs no file, so a power failure can lose objects"
             self.trial.partly_tested(what, "use the profile standard")
-        # Without a race, only the target's own retry can have taken the name.
+        # If the rival began only after the call, `ObjectExistsError` means that the target's own
+        # retry has found the object of its first attempt. So the name is taken.
         if attempt.has_returned or (attempt.outcome == _EXISTS and not attempt.has_raced):
             expect("a rival's create of a name that is taken", _EXISTS, attempt.rival)
         self._objects[name] = digest(theirs if attempt.rival == "done" else ours)
 
     async def _create_beside(self, disturbed: Disturbed, name: str, other: str) -> None:
-        """A rival opens the backup, and creates another object in the folder."""
+        """Disturb a `create`, while a second caller opens the backup and creates another object.
+
+        Both objects are in the same folder.
+        """
 
         async def rival(host: Host) -> None:
             await host.ask("visit", self._neighbour)

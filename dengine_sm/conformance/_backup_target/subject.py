@@ -55,7 +55,8 @@ class Retrying:
     def create(self, name: str, data: bytes) -> None:
         try:
             self._repeat(self.target.create, name, data)
-        except ObjectExistsError:  # perhaps by an attempt whose answer was lost
+        # An earlier attempt, whose answer was lost, may have created the object.
+        except ObjectExistsError:
             if self.read(name) != data:
                 raise
 
@@ -76,7 +77,7 @@ class Retrying:
 def open_scratch(url: str, name: str) -> BackupTarget:
     """Open the backup that a URL or a path selects for a scratch name."""
     target = open_target(url.replace(PLACEHOLDER, name))
-    if type(target) is DirectoryTarget:  # it never creates its directory
+    if type(target) is DirectoryTarget:  # this target never creates its own directory
         with storage_errors(Path(target.name), "create"):
             Path(target.name).mkdir(0o700, exist_ok=True)
     return target

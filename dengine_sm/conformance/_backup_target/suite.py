@@ -52,7 +52,7 @@ def _expect(rule: str, expected: object, observed: object) -> None:
 
 
 class _LifeTests:
-    """The part of the class that needs a profile and a seed."""
+    """The check RESTORE of `BackupTargetTests`, and the fixture that gives each test a trial."""
 
     _is_own_check = False
     """Whether the running test is the kit's, and not one that a subclass adds."""
@@ -62,7 +62,7 @@ class _LifeTests:
         self, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     ) -> BaseTrial:
         profile, seed = profile_and_seed(request)
-        # Not in `tmp_path`, where the target's own files may be.
+        # The nodes' files are not put in `tmp_path`, because the target's own files may be there.
         trial = BaseTrial(profile, tmp_path_factory.mktemp("nodes"), seed)
         if clause := _CLAUSES.get(request.node.originalname):
             self._is_own_check = True
@@ -110,7 +110,7 @@ class BackupTargetTests(_LifeTests):
     """The time after which a forked child counts as hanging."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Refuse to replace a check: it would pass unseen."""
+        """Refuse a subclass that overrides a check, which would pass without having run."""
         super().__init_subclass__(**kwargs)
         refuse_replacing(cls, _CLAUSES)
 
@@ -122,7 +122,7 @@ class BackupTargetTests(_LifeTests):
 
     @pytest.fixture
     def opened(self, open_backup_target: Open) -> Iterator[Open]:
-        """Return that function, and close its targets after the test.
+        """Return a function like that of `open_backup_target`, whose targets close after the test.
 
         In the kit's own checks, the targets repeat a call that raises `TargetUnavailableError`.
         """
