@@ -8,11 +8,11 @@ from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
-from connect.test_urls import Counter
-from connect.test_urls import url as url
 from support.cli import cli, cli_json
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.tills import Dearer, Mistyped, Picky, Raised, Till, WithReset
+from support.urls import Counter
+from support.urls import url as url
 from support.wallets import node_of, wallet
 
 from dengine_sm import Rejected, connect

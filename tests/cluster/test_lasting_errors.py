@@ -9,9 +9,9 @@ import signal
 
 import pytest
 from cluster import guarded_logs
-from connect.test_urls import Counter
 from support.polling import until
 from support.sums import Sum
+from support.urls import Counter
 from support.variants import usually
 
 from dengine_sm import ClientError, CommitLogError, connect, connect_async

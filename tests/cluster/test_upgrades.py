@@ -5,11 +5,11 @@ import sys
 from collections import Counter
 
 import pytest
-from connect.test_whose_code import programs  # noqa: F401 - a fixture
 from releases.processes import Release
 from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.programs import programs  # noqa: F401 - a fixture
 from support.variants import usually
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from conformance.trials import ShortTrial
 from hypothesis import strategies as st
-from log.test_cut_off import Cable
+from support.cut_off_logs import Cable
 from support.polling import until_async
 from support.tallies import KEYS, Tally
 

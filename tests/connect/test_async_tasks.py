@@ -7,9 +7,9 @@ import multiprocessing
 import threading
 
 import pytest
-from connect.test_urls import url as url
 from support.applications import node_of, program
 from support.polling import until, until_async
+from support.urls import url as url
 
 from dengine_sm import connect, connect_async, sandbox
 from dengine_sm._base import loop_thread

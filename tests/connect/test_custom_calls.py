@@ -12,13 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 import pytest
+from connect.custom_connections import data as data
+from connect.custom_connections import opened as opened
+from connect.custom_connections import where as where
 from connect.hosts import hosting
-from connect.test_custom_machines import data as data
-from connect.test_custom_machines import opened as opened
-from connect.test_custom_machines import where as where
-from connect.test_urls import url as url
 from support.polling import skip_time, until, until_async
 from support.sums import Sum
+from support.urls import url as url
 
 from dengine_sm import (
     ClientError,

@@ -7,14 +7,17 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 
 import pytest
+from connect.custom_connections import configured
+from connect.custom_connections import data as data
+from connect.custom_connections import opened as opened
+from connect.custom_connections import where as where
 from connect.hosts import election, hosting, pause_of, step
-from connect.test_urls import url as url
 from support.cli import cli
 from support.polling import until
 from support.sums import Hundreds, Sum
+from support.urls import url as url
 from support.variants import spread
 
 from dengine_sm import (
@@ -39,28 +42,10 @@ from dengine_sm.config import (
     HistorySection,
     LogSection,
     NodeSection,
-    ServerSection,
-    StateMachineSection,
 )
 from dengine_sm.errors import UpgradeRequiredError
 from dengine_sm.node._internal import core_of
 from dengine_sm.server import NodeServer
-
-
-@pytest.fixture
-def data(tmp_path):
-    return tmp_path / "data"
-
-
-@pytest.fixture(params=["data", pytest.param("url", marks=pytest.mark.slow)])
-def where(request):
-    return request.getfixturevalue(request.param)
-
-
-@pytest.fixture
-def opened():
-    with ExitStack() as stack:
-        yield lambda *args, **options: stack.enter_context(connect(*args, **options))
 
 
 @pytest.fixture
@@ -69,11 +54,6 @@ def installed(tmp_path, monkeypatch):
     (info / "METADATA").write_text("Name: sums\nVersion: 1\n")
     (info / "entry_points.txt").write_text("[dengine_sm]\nsum = support.sums\n")
     monkeypatch.syspath_prepend(info.parent)
-
-
-def configured(data, **section):
-    machine, server = StateMachineSection(**section), ServerSection(enabled=False)
-    return NodeConfig(NodeSection(data_dir=data), state_machine=machine, server=server)
 
 
 def test_the_host_and_another_worker_get_the_same_answers(where, opened):

@@ -5,13 +5,13 @@ import errno
 import threading
 
 import pytest
+from connect.custom_connections import configured
+from connect.custom_connections import opened as opened
 from connect.hosts import hosting
-from connect.test_custom_machines import configured
-from connect.test_custom_machines import opened as opened
-from connect.test_urls import url as url
-from node.test_custom_queries import Lines
+from support.lines import Lines
 from support.polling import until_async
 from support.sums import Sum
+from support.urls import url as url
 
 from dengine_sm import ClientError, NodeBuilder, QueryError, StorageError, connect_async
 from dengine_sm._connect.command_socket import CommandServer

@@ -7,6 +7,7 @@ from contextlib import suppress
 from decimal import Decimal
 
 import pytest
+from connect.site_calls import do, show
 from support.applications import program
 from support.polling import until
 from support.site import site, source, version_2
@@ -16,14 +17,6 @@ from dengine_sm.application import SchemaError
 from dengine_sm.config import NodeConfig, NodeSection, ServerSection
 
 UNIQUE = "table()", "table(unique=['name'])"
-
-
-def do(connection, code):
-    connection.execute(connection._machine.do, code)
-
-
-def show(connection, code):
-    return connection.query(connection._machine.show, code)
 
 
 def accepts_duplicate(connection):

@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from connect.test_urls import url as url
 from support.cli import cli, cli_async
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.sums import Brittle
 from support.tills import Mistyped, Till
+from support.urls import url as url
 from support.wallets import node_of, wallet
 
 from dengine_sm import ClientError, DEngineError, ProposalOutcomeUnknown, Rejected, connect

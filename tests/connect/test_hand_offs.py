@@ -11,9 +11,9 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
+from connect.custom_connections import data as data
+from connect.custom_connections import opened as opened
 from connect.hosts import hosting
-from connect.test_custom_machines import data as data
-from connect.test_custom_machines import opened as opened
 from support.polling import until
 from support.sums import Sum
 

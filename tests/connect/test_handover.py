@@ -7,9 +7,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 from connect.hosts import election, hosting
-from connect.test_urls import url as url
 from support.polling import until
 from support.sums import Sum
+from support.urls import url as url
 
 from dengine_sm import DEngineError, connect
 from dengine_sm._loader import load

@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from connect.test_custom_machines import data as data
-from connect.test_custom_machines import where as where
-from connect.test_urls import url as url
+from connect.custom_connections import data as data
+from connect.custom_connections import where as where
 from support.polling import until_async
+from support.urls import url as url
 
 from dengine_sm import ClientError, Machine, Table, command, connect_async, query
 from dengine_sm.application._hosted.connect.connection import _Watch

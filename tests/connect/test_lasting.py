@@ -4,10 +4,10 @@ import pickle
 import subprocess
 
 import pytest
-from connect.test_urls import Counter
-from connect.test_urls import url as url
 from releases.processes import Release
 from support.sums import Brittle, Sum
+from support.urls import Counter
+from support.urls import url as url
 from support.wallets import node_of, wallet
 
 from dengine_sm import (

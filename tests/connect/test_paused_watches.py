@@ -6,11 +6,11 @@ from functools import partial
 
 import pytest
 from connect.hosts import hosting
-from connect.test_serve import Declared, Shop, opened  # noqa: F401 - a fixture
-from connect.test_urls import url as url
+from connect.served_machines import Declared, Shop, opened  # noqa: F401 - a fixture
 from support.logs import LOGS, LogServer
 from support.polling import until_async
 from support.ports import free_port
+from support.urls import url as url
 from support.variants import usually
 
 from dengine_sm import ClientError, CommitLogError, DEngineError, NodeConfig, connect, connect_async

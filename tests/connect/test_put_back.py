@@ -8,10 +8,10 @@ from dataclasses import replace
 from datetime import datetime
 
 import pytest
-from connect.test_urls import url as url
 from support.applications import node_of, program
 from support.cli import cli
 from support.polling import until
+from support.urls import url as url
 from support.variants import spread, usually
 
 from dengine_sm import CommandFailed, connect

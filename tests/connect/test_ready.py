@@ -8,13 +8,13 @@ import threading
 from contextlib import closing, suppress
 
 import pytest
-from connect.test_urls import url as url
 from releases.processes import Release
 from support.applications import Inventory
 from support.cli import cli_json
 from support.logs import LOGS, LogServer
 from support.polling import until
 from support.sums import Hundreds, Sum
+from support.urls import url as url
 from support.variants import spread
 
 from dengine_sm import ClientError, connect, connect_async

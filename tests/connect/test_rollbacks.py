@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 from connect.hosts import hosting
-from connect.test_serve import Declared
+from connect.served_machines import Declared
 from support.logs import PLACES, location
 from support.polling import until
 from support.variants import usually

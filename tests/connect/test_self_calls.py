@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from connect.test_custom_machines import data as data
-from connect.test_custom_machines import where as where
-from connect.test_urls import url as url
+from connect.custom_connections import data as data
+from connect.custom_connections import where as where
 from support.sums import Sum
+from support.urls import url as url
 
 from dengine_sm import ClientError, DEngineError, QueryError, connect, connect_async
 

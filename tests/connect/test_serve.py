@@ -4,15 +4,15 @@ import asyncio
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
 from connect.hosts import election, hosting
-from connect.test_urls import url  # noqa: F401 - a fixture
+from connect.served_machines import STEPS, Declared, DeclaredHundreds, Plain, Shop, User
+from connect.served_machines import opened as opened
 from support.polling import until, until_async
 from support.sums import Hundreds, Sum
+from support.urls import url  # noqa: F401 - a fixture
 
 from dengine_sm import (
     ClientError,
@@ -24,64 +24,17 @@ from dengine_sm import (
     Rejected,
     Table,
     UniqueViolation,
-    after_commit,
     command,
     connect,
     connect_async,
     every,
-    query,
     sandbox,
     table,
-    task,
 )
-from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.router import Router
 from dengine_sm._connect.target import resolve
 from dengine_sm.application import SchemaError
 from dengine_sm.config import HistorySection, LogSection, NodeSection, ServerSection
-
-STEPS = {}
-"""What the task does, by its argument."""
-
-
-@task
-def run_step(name: str) -> None:
-    STEPS[name]()
-
-
-@dataclass
-class User:
-    email: str
-
-
-class Plain(Machine, strict=True, data_name="Shop"):
-    count: int = 0
-    users: Table[int, User]
-
-    @command
-    def add(self) -> int:
-        self.count += 1
-        return self.count
-
-    @command
-    def add_later(self, delay_s: float) -> None:
-        self.call_later(timedelta(seconds=delay_s), Plain.add)
-
-    @command
-    def begin(self, step: str) -> None:
-        after_commit(run_step, step)
-
-    @command
-    def sign_up(self) -> None:
-        self.users.add(User("same@example.org"))
-
-    @query
-    def read(self) -> int:
-        return self.count
-
-
-class Shop(Plain, needs_serve=True):
-    pass
 
 
 class Unique(Machine, strict=True, needs_serve=True, data_name="Shop"):
@@ -113,33 +66,9 @@ class Ticking(Shop):
         self.count += 1
 
 
-class Declared(Sum):
-    needs_serve = True
-
-
-class DeclaredHundreds(Hundreds):
-    needs_serve = True
-
-
 @pytest.fixture(params=["directory", "url"])
 def where(request, tmp_path):
     return request.getfixturevalue("url") if request.param == "url" else tmp_path / "data"
-
-
-@pytest.fixture
-def opened(tmp_path, monkeypatch):
-    """Makes connections, and closes them. On a URL, each one has a computer of its own."""
-    warn_once.cache_clear()
-    with ExitStack() as stack:
-
-        def opened(machine, where, connect=connect, **options):
-            made.append(None)
-            monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / f"computer-{len(made)}"))
-            stack.callback((one := connect(machine, where, **options))._opener.close)
-            return one
-
-        made = []
-        yield opened
 
 
 def is_serving(connection):

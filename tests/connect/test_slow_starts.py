@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 from connect.hosts import hosting
-from connect.test_serve import Declared, DeclaredHundreds, Shop
+from connect.served_machines import Declared, DeclaredHundreds, Shop
 from support.logs import PLACES, location
 from support.polling import until
 from support.programs import Programs

@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import partial, wraps
 
 import pytest
-from connect.test_urls import Counter, on, url  # noqa: F401 - fixtures
 from support.polling import until
+from support.urls import Counter, on, url  # noqa: F401 - fixtures
 
 from dengine_sm import ClientError, DEngineError, connect_async
 from dengine_sm.log._local_metadata import readable

@@ -6,7 +6,7 @@ import shutil
 import sqlite3
 import time
 import traceback
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,6 +14,9 @@ from connect.directories import delete_at_once
 from connect.hosts import hosting, until_stepped
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until
+from support.urls import Counter
+from support.urls import on as on
+from support.urls import url as url
 
 from dengine_sm import (
     CommitLogError,
@@ -24,9 +27,7 @@ from dengine_sm import (
     NodeConfig,
     PluginError,
     StorageError,
-    command,
     connect,
-    query,
 )
 from dengine_sm._connect.target import resolve
 from dengine_sm._loader import discovery
@@ -34,79 +35,6 @@ from dengine_sm._locations.log_urls import with_url
 from dengine_sm.config import HistorySection, LogSection, load_config
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
-
-PLUGIN = """
-from pathlib import Path
-from urllib.parse import urlsplit
-
-import attrs
-
-from conformance.stores import Unsynced
-from dengine_sm import LogBackend, hookimpl
-from dengine_sm.log.shared import SharedLog
-from dengine_sm.log.store import MissingLogError
-
-SCHEMES = "lite", "in-a-file"
-
-class Store(Unsynced):
-    async def open(self, identity):
-        if identity and not self.path.exists():
-            raise MissingLogError(f"{self.name} is missing")
-        return await super().open(identity)
-
-@attrs.frozen
-class Options:
-    path: Path = Path()
-    password: str = ""
-
-def options_of(url):
-    parts = urlsplit(url)
-    if parts.query or parts.port:
-        raise ValueError(f"cannot read {url}")
-    return {"path": parts.path, "password": parts.password or ""}
-
-@hookimpl
-def dengine_sm_commit_logs():
-    create = lambda directory, options: SharedLog(directory, Store(options.path))
-    return [LogBackend("lite", create, Options, schemes=SCHEMES, url_options=options_of)]
-"""
-
-
-class Counter(Machine):
-    count: int = 0
-
-    @command
-    def add(self) -> int:
-        self.count += 1
-        return self.count
-
-    @query
-    def read(self) -> int:
-        return self.count
-
-
-@pytest.fixture
-def url(tmp_path, monkeypatch):
-    (info := tmp_path / "site" / "lite_log-1.dist-info").mkdir(parents=True)
-    (info / "METADATA").write_text("Name: lite-log\nVersion: 1\n")
-    (info / "entry_points.txt").write_text("[dengine_sm]\nlite = lite_log\n")
-    (info.parent / "lite_log.py").write_text(PLUGIN)
-    monkeypatch.syspath_prepend(info.parent)
-    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "a"))
-    return f"lite://me:hunter2@here{tmp_path}/log.db"
-
-
-@pytest.fixture
-def on(url, tmp_path, monkeypatch):
-    """Connects from a computer of the given name."""
-    with ExitStack() as stack:
-
-        def on(computer, **options):
-            monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / computer))
-            stack.callback((made := connect(Counter, url, **options)).close)
-            return made
-
-        yield on
 
 
 def delete_log(tmp_path):

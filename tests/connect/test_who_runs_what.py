@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-from connect.test_whose_code import programs  # noqa: F401 - a fixture
 from releases.processes import Release
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.programs import programs  # noqa: F401 - a fixture
 from support.variants import usually
 
 pytestmark = pytest.mark.slow

@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import uuid
-from contextlib import ExitStack
-
 import pytest
 from releases.processes import Release
-from support.etcd import run_etcd
-from support.logs import skip_without_servers
 from support.polling import until
-from support.ports import reserved_ports
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
-from support.programs import Programs
+from support.programs import programs as programs
 from support.variants import usually
 
 pytestmark = pytest.mark.slow
@@ -71,26 +65,6 @@ SCHEDULE = """
 PERIODIC = SERVICE.replace("command, query", "command, every, query") + SCHEDULE
 QUOTE, QUOTES = "db.execute(App.quote)", "db.query(App.quotes)"
 WAITING = "timers and tasks wait for the service"
-
-
-@pytest.fixture
-def programs(request, tmp_path):
-    kind = request.param
-    with ExitStack() as servers:
-        location = tmp_path / "data"
-        if kind == "postgres":
-            location = f"{request.getfixturevalue('postgres_dsn')}?schema=log_{uuid.uuid4().hex}"
-        elif kind == "etcd":
-            location = f"etcd://{servers.enter_context(run_etcd(tmp_path / 'etcd'))}/shop"
-        elif kind == "nats":
-            skip_without_servers("nats")
-            from dengine_sm_nats.cluster import configure_server, start_server
-
-            port = servers.enter_context(reserved_ports())
-            server = servers.enter_context(start_server(configure_server(tmp_path, 0, 1, port)))
-            servers.callback(server.kill)
-            location = f"nats://127.0.0.1:{port + 10}/shop?replicas=1&require_sync=false"
-        yield servers.enter_context(Programs(tmp_path, location))
 
 
 def usually_on(*kinds):

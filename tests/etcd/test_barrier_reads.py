@@ -5,7 +5,7 @@ import json
 from urllib.request import urlopen
 
 import pytest
-from log.test_cut_off import cluster_of  # noqa: F401 - a fixture
+from support.cut_off_logs import cluster_of  # noqa: F401 - a fixture
 
 from dengine_sm.errors import CommitLogError
 from dengine_sm.etcd.messages import pb

@@ -4,10 +4,10 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
-from connect.test_urls import url  # noqa: F401 - a fixture
 from support.logs import PLACES, location
 from support.polling import until_async
 from support.sums import Sum
+from support.urls import url  # noqa: F401 - a fixture
 
 from dengine_sm import NodeBuilder, NodeConfig, NotRunningError
 from dengine_sm.config import LogSection, NodeSection

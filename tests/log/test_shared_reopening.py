@@ -2,7 +2,7 @@
 
 import shutil
 
-from log.test_shared_waits import PUT, node_of
+from support.shared_nodes import PUT, node_of
 
 
 async def test_a_node_begins_anew_after_its_directory_and_its_log_were_deleted(tmp_path):

@@ -9,18 +9,13 @@ import pytest
 from conformance.stores import Unsynced
 from support.applications import builder
 from support.polling import until_async
+from support.shared_nodes import FOR_EVER_S, PUT, node_of
 from support.tickets import Tickets
 
-from dengine_sm import NodeBuilder
 from dengine_sm._base.clock import LogClock, SystemClock
-from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
-from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.shared import SharedLog
 
 pytestmark = pytest.mark.slow
-
-PUT = encode_command(Put(b"key", b"value"))
-FOR_EVER_S = 3600
 
 
 class Lingering(Unsynced):
@@ -29,14 +24,6 @@ class Lingering(Unsynced):
     async def members(self):
         await self.sql("UPDATE members SET seen_ms = seen_ms + 60000")
         return await super().members()
-
-
-def node_of(directory, name, store=Unsynced, timeout_s=FOR_EVER_S):
-    log = SharedLog(directory / name / "log", store(directory / "log.db"), timeout_s=timeout_s)
-    config = NodeConfig(
-        node=NodeSection(data_dir=directory / name), state_machine=StateMachineSection("file")
-    )
-    return NodeBuilder(config).commit_log(log).build()
 
 
 async def test_a_snapshot_is_published_while_the_other_node_writes_an_earlier_one(tmp_path):

@@ -5,7 +5,7 @@ import sqlite3
 import threading
 
 import pytest
-from node.test_loader import Plain
+from support.twenty_methods import Plain
 
 from dengine_sm import CorruptionError, NodeBuilder, NodeConfig
 from dengine_sm.client import Client

@@ -1,8 +1,8 @@
 """The warning that the time of the entries stands still."""
 
 import pytest
-from connect.test_urls import url as url
 from support.sums import Sum
+from support.urls import url as url
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm._base.clock import JUMP_MS, LogClock, ManualClock

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from node.test_kills import VICTIM
+from support import victim
 from support.nodes import BACKENDS, node_on
 
 from dengine_sm.errors import DataLossError
@@ -26,7 +26,7 @@ def killed(
     """Return backend and directory of a node that was killed after purging, and its answers."""
     backend: str = request.param
     directory = tmp_path_factory.mktemp(backend)
-    command = [sys.executable, str(VICTIM), str(directory), backend]
+    command = [sys.executable, victim.__file__, str(directory), backend]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         first = process.stdout.readline()

@@ -10,17 +10,17 @@ import time
 from pathlib import Path
 
 import pytest
+from support import victim
 from support.damage import SEED
 from support.effort import EFFORT
 from support.nodes import BACKENDS
 
-VICTIM = Path(__file__).parents[1] / "support" / "victim.py"
 KILLS = 6 * EFFORT
 
 
 def live(directory: Path, backend: str, rng: random.Random) -> list[str]:
     """Let a node run, kill it at some moment, and return the lines that it printed."""
-    command = [sys.executable, str(VICTIM), str(directory), backend]
+    command = [sys.executable, victim.__file__, str(directory), backend]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         lines = []

@@ -19,17 +19,15 @@ from conformance.engines import OnDisk
 from conformance.stores import SqliteStore
 from support.nodes import JournalEngine
 from support.polling import until_async
+from support.twenty_methods import Plain
 
 from dengine_sm import (
-    ApplyResult,
     Backend,
     BaseStateMachine,
     ClientError,
-    LogId,
     NodeBuilder,
     NodeConfig,
     NotRunningError,
-    Outcome,
     PluginError,
     StateMachine,
     Survives,
@@ -45,43 +43,7 @@ from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.log._embedded.writer import FileLog, FileLogOptions
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.server import NodeServer
-from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MismatchError, ModelledEngine
-
-
-class Plain(BaseStateMachine):
-    """Has the twenty methods; the value of every key is the applied index."""
-
-    last: LogId | None = None
-
-    def start(self):
-        self.last = self.last or LogId.ZERO
-
-    def stop(self):
-        self.last = None
-
-    def last_applied(self):
-        if self.last is None:
-            raise NotRunningError("stopped")
-        return self.last
-
-    async def apply_chunk(self, chunk):
-        self.last = chunk[-1].log_id
-        return [ApplyResult(entry.index, Outcome.REJECTED, b"\xff") for entry in chunk]
-
-    def get(self, key):
-        if key == b"bad":
-            raise ValueError("not a key")
-        return b"%d" % self.last_applied().index
-
-    def len(self):
-        return 0
-
-    async def generate_snapshot_data(self, directory, last):
-        return checksum_of(directory)
-
-    async def apply_snapshot_from_file(self, metadata, path):
-        self.last = metadata.last_included
 
 
 class Without:

@@ -6,8 +6,9 @@ import re
 
 import pytest
 from conformance.stores import SqliteStore
-from node.test_loader import Plain
 from support.nodes import JournalEngine
+from support.ported_classes import ported
+from support.twenty_methods import Plain
 
 from dengine_sm import (
     DEngineError,
@@ -32,12 +33,6 @@ STUB = "missing; the class inherits only the protocol's stub"
 @pytest.fixture
 def builder(tmp_path):
     return NodeBuilder(NodeConfig(NodeSection(data_dir=tmp_path / "node")))
-
-
-def ported(cls, protocol, *missing, **added):
-    """Return a class with the members of another that inherits the missing ones from a protocol."""
-    kept = {name: one for name, one in vars(cls).items() if name not in (*missing, "__dict__")}
-    return type("Port", (protocol,), {"__init__": cls.__init__, **kept, **added})
 
 
 def place(source, offset=0):

@@ -8,10 +8,10 @@ from contextlib import nullcontext
 from random import Random
 
 import pytest
-from connect.test_urls import url as url
 from support.cli import cli
 from support.logs import PLACES, location
 from support.polling import until
+from support.urls import url as url
 from support.wallets import Wallet
 
 from dengine_sm import LogId, SnapshotError, SnapshotMetadata, connect

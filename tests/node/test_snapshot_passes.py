@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-from log import test_shared_waits as shared
+from support import shared_nodes as shared
 from support.nodes import node_on
 from support.sums import Sum
 from support.wallets import Wallet, crash, node_of

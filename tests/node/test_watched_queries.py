@@ -5,7 +5,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from node.test_custom_queries import Lines, node_of
+from support.lines import Lines, node_of
 from support.polling import skip_time, until_async
 from support.sums import Sum
 

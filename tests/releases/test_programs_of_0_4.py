@@ -1,11 +1,11 @@
 """Machines and commands that release 0.4.0 ran, or kept from losing a field."""
 
 import pytest
-from node.test_loader import Plain
-from node.test_loader_advice import ported
 from support.applications import node_of, program
 from support.newer_fields import CREDITS, STRICT, releases, send
+from support.ported_classes import ported
 from support.site import run
+from support.twenty_methods import Plain
 
 from dengine_sm import (
     DEngineError,

@@ -6,9 +6,16 @@ import json
 import os
 import subprocess
 import sys
+import uuid
 from contextlib import ExitStack
 from itertools import count
 from textwrap import dedent
+
+import pytest
+
+from support.etcd import run_etcd
+from support.logs import skip_without_servers
+from support.ports import reserved_ports
 
 _SCRIPT = """
 import json, os, sys
@@ -80,3 +87,23 @@ class Programs(ExitStack):
         self.enter_context(process)
         self.callback(process.kill)
         return Program(process, folder / "log")
+
+
+@pytest.fixture
+def programs(request, tmp_path):
+    kind = request.param
+    with ExitStack() as servers:
+        location = tmp_path / "data"
+        if kind == "postgres":
+            location = f"{request.getfixturevalue('postgres_dsn')}?schema=log_{uuid.uuid4().hex}"
+        elif kind == "etcd":
+            location = f"etcd://{servers.enter_context(run_etcd(tmp_path / 'etcd'))}/shop"
+        elif kind == "nats":
+            skip_without_servers("nats")
+            from dengine_sm_nats.cluster import configure_server, start_server
+
+            port = servers.enter_context(reserved_ports())
+            server = servers.enter_context(start_server(configure_server(tmp_path, 0, 1, port)))
+            servers.callback(server.kill)
+            location = f"nats://127.0.0.1:{port + 10}/shop?replicas=1&require_sync=false"
+        yield servers.enter_context(Programs(tmp_path, location))

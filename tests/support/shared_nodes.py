@@ -7,6 +7,9 @@ from itertools import count
 
 from conformance.stores import Unsynced
 
+from dengine_sm import NodeBuilder
+from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
+from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
@@ -40,3 +43,15 @@ class Cluster:
     async def __aexit__(self, *_):
         for node in self.nodes:
             await node.stop()
+
+
+PUT = encode_command(Put(b"key", b"value"))
+FOR_EVER_S = 3600
+
+
+def node_of(directory, name, store=Unsynced, timeout_s=FOR_EVER_S):
+    log = SharedLog(directory / name / "log", store(directory / "log.db"), timeout_s=timeout_s)
+    config = NodeConfig(
+        node=NodeSection(data_dir=directory / name), state_machine=StateMachineSection("file")
+    )
+    return NodeBuilder(config).commit_log(log).build()
