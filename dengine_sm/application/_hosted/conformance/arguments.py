@@ -33,10 +33,12 @@ from dengine_sm.application._types.values import (
 )
 
 Strategies: TypeAlias = Mapping[Any, st.SearchStrategy[Any]]
-"""A key is a type, `"method.argument"` or `"method"`; see `MachineTests.strategies`."""
+"""The user's Hypothesis strategies, by type, `"method.argument"` or `"method"`; see
+`MachineTests.strategies`.
+"""
 Arguments: TypeAlias = dict[str, Any]
 
-# Few values, so that commands meet each other's items.
+# Each type has few values, so that different commands use the same items.
 _VALUES: Strategies = {
     str: st.sampled_from(["a", "b", "c", "d", ""]),
     bytes: st.sampled_from([b"a", b"b", b""]),
@@ -56,7 +58,7 @@ _MOST_LEVELS = 4
 
 
 def check_strategies(owner: str, machine: type[Machine], given: Strategies) -> None:
-    """Raise TypeError for unknown names, and for values that are not strategies."""
+    """Raise TypeError if a key names no method or argument of `machine`, or has no strategy."""
     problems = []
     for key, strategy in given.items():
         if not isinstance(strategy, st.SearchStrategy):
@@ -78,7 +80,10 @@ def check_strategies(owner: str, machine: type[Machine], given: Strategies) -> N
 def parts_of(
     call: Operation[Any, Any, Any], given: Strategies
 ) -> list[st.SearchStrategy[Arguments]]:
-    """Return independent strategies, whose keyword arguments together make a call."""
+    """Return the strategies for the arguments of a command or query.
+
+    Each strategy draws a dict of keyword arguments, and the merged dicts make one call.
+    """
     if call.name in given:
         return [given[call.name].map(functools.partial(_keywords, call.name))]
     values = {**_VALUES, **given}
@@ -94,7 +99,10 @@ def parts_of(
 
 
 def reusable_classes(call: Operation[Any, Any, Any], given: Strategies) -> dict[str, set[Any]]:
-    """Return the classes of each argument that has no strategy from the user."""
+    """Return the classes that each argument accepts, so that earlier values can be reused for it.
+
+    An argument for which the user has given a strategy is left out.
+    """
     return {
         name: classes
         for name, hint in _hints(call).items()
@@ -126,7 +134,10 @@ def _classes_in(annotation: Any, names: Mapping[str, Any]) -> Iterator[Any]:
 
 
 def _words_in(constant: Any) -> Iterator[str]:
-    """Yield the one-word literals of some code: it may compare its arguments with them."""
+    """Yield the one-word string literals in a code object, or in one of its constants.
+
+    They make good arguments, because a method may compare its arguments with them.
+    """
     if isinstance(constant, str) and constant.isidentifier():
         yield constant
     elif isinstance(constant, CodeType):
@@ -144,7 +155,11 @@ class _Maker:
         self._made: dict[tuple[Any, int], st.SearchStrategy[Any]] = {}
 
     def of(self, hint: Any, level: int = 0, model: Any = None) -> st.SearchStrategy[Any]:
-        """Return the strategy; `model` is the pydantic model in whose field the hint is."""
+        """Return the strategy for an annotation.
+
+        `model` is the pydantic model whose field has the annotation, if any. `level` counts how
+        deep recursive types are nested so far.
+        """
         hint = pydantic_support.dereferenced(unqualified(hint)[0], model)
         origin, parts = get_origin(hint) or hint, get_args(hint)
         origin = CONCRETE.get(origin, origin) if isinstance(origin, type) else origin
@@ -165,7 +180,7 @@ class _Maker:
         items = [self.of(part, level, model) for part in parts if part is not ...]
         if origin is tuple and ... not in parts:
             return st.tuples(*items)
-        if any(one.is_empty for one in items):  # on the last level
+        if any(one.is_empty for one in items):  # a recursive type has reached `_MOST_LEVELS`
             return st.builds(origin)
         if origin is dict:
             return st.dictionaries(*items, max_size=3)
@@ -179,7 +194,8 @@ class _Maker:
             return (_URLS if pydantic_support.is_url(hint) else self._values[str]).map(
                 functools.partial(_made, hint)
             )
-        if hint is not None and type_.cls is not hint:  # it only validates, as `EmailStr` does
+        # The annotation only validates values of a plain class, as `EmailStr` does.
+        if hint is not None and type_.cls is not hint:
             return _ADDRESSES if type_.cls is str else self._values[type_.cls]
         return st.from_type(type_.cls)
 
@@ -197,7 +213,8 @@ class _Maker:
             type_ = type_of(hint, self._names)
             level += any(type_ in part.reachable() for part in type_.parts)
             if is_alias(hint) and type_.is_recursive and not isinstance(type_, Structure):
-                level = key[1] + 1  # a union is rebuilt where it is used, so it is in no cycle
+                # A union is rebuilt where it is used, so the search for a cycle above misses it.
+                level = key[1] + 1
             if level > _MOST_LEVELS:
                 self._made[key] = st.nothing()
             elif isinstance(type_, Structure) and not is_alias(hint):
@@ -226,12 +243,15 @@ class _Maker:
 def _within_limits(
     strategy: st.SearchStrategy[Any], cls: type, constraints: Iterable[Any]
 ) -> st.SearchStrategy[Any]:
-    """Add values at the limits of a model's field: the usual ones may all be outside."""
+    """Extend a strategy with values that satisfy the constraints of a pydantic field.
+
+    The kit's usual values may all violate the constraints.
+    """
     for constraint in constraints:
         if cls is str and (length := getattr(constraint, "min_length", None)):
             strategy = strategy.map(operator.methodcaller("ljust", length, "a"))
         if cls is str and (pattern := getattr(constraint, "pattern", None)):
-            with suppress(re.error):  # pydantic has a dialect of its own
+            with suppress(re.error):  # pydantic has its own dialect of regular expressions
                 strategy |= st.from_regex(re.compile(pattern), fullmatch=True)
         for name, step in {"ge": 0, "gt": 1, "le": 0, "lt": -1}.items():
             if cls is not str and (limit := getattr(constraint, name, None)) is not None:
@@ -242,5 +262,5 @@ def _within_limits(
 def _made(make: Callable[[Any], Any], parts: Any) -> Any:
     try:
         return make(parts)
-    except (TypeError, ValueError):  # of its validators
+    except (TypeError, ValueError):  # the class's validators refuse the drawn value
         reject()

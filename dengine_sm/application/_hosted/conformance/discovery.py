@@ -9,7 +9,7 @@ from dengine_sm.errors import ConfigError
 
 
 def tests_of(found: type) -> type[MachineTests]:
-    """Return the tests of a `Machine` class, or a subclass of `MachineTests` as it is."""
+    """Return a `MachineTests` subclass for a `Machine` class; return such a subclass unchanged."""
     if issubclass(found, MachineTests):
         return found
     return type(f"Test{found.__name__}", (MachineTests,), {"machine": found})

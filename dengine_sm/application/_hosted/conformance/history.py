@@ -1,9 +1,10 @@
 """Recorded histories: the calls in a node's log and what they did, to test changed code.
 
-A file is one CBOR array. Its first three items are for entries that are calls, and are all that
-release 6286cdb wrote: the snapshot that they follow, or null; blocks of entries with their results;
-and a checksum of each field at the end. Two more are for effects: the rows that they follow, and
-their batches (see `rerun.py`).
+A history file is one CBOR array. Its first three items describe the entries that are calls, which
+were the only kind of entry in release 6286cdb: the snapshot before those entries, or null; blocks
+of entries with their results; and a checksum of each field at the end. Two more items describe the
+entries that are effects: the rows before the first effect, and a batch for each effect (see
+`rerun.py`).
 """
 
 from __future__ import annotations
@@ -40,18 +41,20 @@ from dengine_sm.storage._overlay import Patched
 
 @attrs.frozen
 class Recorded:
-    """What a history holds."""
+    """A summary of the history file that `record` has written."""
 
     entries: int
     unchecked: Counter[str]
-    """By command, the calls that this code does not reproduce; changed code is not compared."""
+    """The number of calls, by the command's name, that the recording code could not reproduce. A
+    test of changed code does not compare these calls.
+    """
 
 
 def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
-    """Write the calls that the log in a data directory holds, with what this code does for each.
+    """Write a history file: the calls in a data directory's log, and what `machine` does for each.
 
     Raises:
-        DataLossError: there is no log, or no snapshot that it goes on from.
+        DataLossError: there is no log, or no snapshot that the log continues.
         ConfigError: the data is of another class.
         StorageError: a node is running in the directory, or the disk refused.
     """
@@ -70,7 +73,8 @@ def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
     except DEngineError:
         if not batches:
             raise
-        replayed, log = _record_calls(machine, None, []), log[len(old) :]  # edited since then
+        # The class has changed since those calls were logged, so only the effects are recorded.
+        replayed, log = _record_calls(machine, None, []), log[len(old) :]
     with storage_errors(file, "write the history"):
         file.write_bytes(encode([*replayed, first_rows, batches]))
     steps = [step for batch in batches for step in batch[-1]]
@@ -79,9 +83,10 @@ def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
 
 
 def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
-    """Yield each call that does something else now, with what was recorded and what it does.
+    """Yield each call in a history file that behaves differently now, as a `Change`.
 
-    None stands for the state after the calls of release 6286cdb.
+    A change whose entry is None is about the state after the last entry that is a call, as release
+    6286cdb logged them.
     """
     start, rows, checksums, *of_effects = decode_any(file.read_bytes())
     blocks = [EntryBlock(at, term, [*map(tuple, times)], data) for at, term, times, data, _ in rows]
@@ -100,7 +105,10 @@ def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
 
 
 def _rows_at(machine: type[Machine], start: Any) -> Changes:
-    """Return the rows of a snapshot after the switch, or none: the first effect has all rows."""
+    """Return the rows of the snapshot `start`, if the log had switched to effects before it.
+
+    Otherwise return no rows, because the first effect in the log contains all rows.
+    """
     application = Application(machine, Path())
     if start and not application.reads(start[3]):
         raise _of_another_class(machine, start[3])
@@ -123,7 +131,7 @@ def _is_before_switch(entry: Entry) -> bool:
 def _record_effects(
     machine: type[Machine], first_rows: Changes, log: Sequence[Entry]
 ) -> list[Batch]:
-    """Apply entries, and run the calls of each accepted effect on the state before it."""
+    """Return a batch for each accepted effect, by running its calls on the state before it."""
     stored, batches = {**first_rows}, []
     state, rerun = Patched(OwnRows(), stored), Rerun(machine)
     detector = NondeterminismDetector(Path(os.devnull))
@@ -135,7 +143,7 @@ def _record_effects(
     return batches
 
 
-# The calls of release 6286cdb
+# Entries that are calls, as release 6286cdb logged them
 
 
 def _record_calls(machine: type[Machine], start: Any, log: Sequence[Entry]) -> list[Any]:
@@ -154,7 +162,7 @@ def _record_calls(machine: type[Machine], start: Any, log: Sequence[Entry]) -> l
 def _replay(
     machine: type[Machine], start: Any, blocks: Sequence[EntryBlock]
 ) -> tuple[list[list[str]], dict[str, bytes]]:
-    """Return the results of each block, and the checksums after them."""
+    """Apply blocks of entries; return their results, and a checksum of each field at the end."""
     with closing(_begun(machine, start)) as driver:
         results = [[*map(_words, driver.apply(block))] for block in blocks]
         return results, _checksums(machine, driver)
@@ -163,7 +171,7 @@ def _replay(
 def _start(
     data_dir: Path, blocks: Sequence[EntryBlock], snapshots: Sequence[PublishedSnapshot]
 ) -> Any:
-    """Return the oldest snapshot that the log goes on from; None if the log is complete."""
+    """Return the oldest snapshot that the log continues; None if the log begins at index 1."""
     if blocks and blocks[0].first_index == 1:
         return None
     for snapshot in reversed(snapshots):
@@ -178,7 +186,7 @@ def _start(
 
 
 def _begun(machine: type[Machine], start: Any) -> Driver:
-    """Return a started machine, with the snapshot that a history begins with."""
+    """Start a machine, and install the history's first snapshot `start`, unless that is None."""
     driver = Driver(Application(machine, Path()), {})
     driver.start()
     if start is not None:

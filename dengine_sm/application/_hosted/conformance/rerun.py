@@ -1,9 +1,10 @@
 """Runs the calls of logged effects again, to compare one program's behaviour with another's.
 
-A batch is `[index, effect id, time, elapsed, logged rows, steps]`. A step is `[position, command,
-rows, result]`: what the recording code did for a call, or for the timers before it (no command).
-A step whose result is null is not compared. Each step starts from the recorded rows of those before
-it, so a difference belongs to one call.
+A batch describes one effect, as `[index, effect id, time, elapsed, logged rows,
+steps]`. A step is `[position, command, rows, result]`. It says what the recording code did for one
+call, or, if the command is empty, for the timers that were due before the call. A step whose result
+is null is not compared. Each step starts from the rows that were recorded for the earlier steps, so
+a difference belongs to one call.
 """
 
 from __future__ import annotations
@@ -36,10 +37,11 @@ from dengine_sm.storage._rows import Rows
 
 Batch: TypeAlias = list[Any]
 Change: TypeAlias = tuple[Entry | None, str, str]
-"""A call, with what was recorded and what it does now."""
+"""A call whose behaviour has changed: its entry, the recorded behaviour, and the present behaviour.
+"""
 
 _FIELDS = layout.field_key("")
-"""Rows before this one are the node's own."""
+"""The prefix of the row keys of a machine's fields. Rows with smaller keys are the node's own."""
 _TIMERS_RAN = "run"
 _ABSENT: Any = type("Absent", (), {"__repr__": lambda self: "nothing"})()
 
@@ -52,7 +54,7 @@ class Rerun:
         self._bindings: dict[bytes | None, Binding] = {}
         self._evaluation = Evaluation(machine, self._bind, Watchdog())
         self._adopted: set[bytes | None] = set()
-        """Schemas that need no change."""
+        """The stored schema rows that match the class already, and so need no migration."""
 
     def _bind(self, rows: Rows) -> Binding:
         if (row := rows.get(layout.SCHEMA)) not in self._bindings:
@@ -60,7 +62,7 @@ class Rerun:
         return self._bindings[row]
 
     def _adoption(self, rows: Rows) -> Changes:
-        """Return the changes that make the schema of the class take effect."""
+        """Return the row changes that migrate `rows` to the schema of the class."""
         overlay = Overlay(rows)
         if rows.get(layout.SCHEMA) not in self._adopted:
             migration.adopt(overlay, self._machine, self._machine.version)
@@ -71,14 +73,20 @@ class Rerun:
         return Patched(rows, self._adoption(rows))
 
     def _with_indexes(self, rows: Rows) -> Rows:
-        """Build the new indexes. That reads whole tables, so it waits until a step needs one."""
+        """Return `rows` with the indexes built that the new schema adds.
+
+        Building reads whole tables, so the caller does it only when a step needs such an index.
+        """
         overlay = Overlay(rows)
         with suppress(ValueError):  # the step then shows that its index is not ready
             migration.build_indexes(overlay, self._bind(rows))
         return Patched(rows, overlay.changes)
 
     def _step(self, rows: Rows, batch: Batch, at: int, command: bytes) -> tuple[Changes, str]:
-        """Return what a call changes, and its result; for no command, the timers that are due."""
+        """Run one call on `rows`, and return the changed rows and the result in words.
+
+        If `command` is empty, run the timers that are due instead.
+        """
         evaluation, seed = self._evaluation, (int.from_bytes(batch[1], "big"), at)
         evaluation.rows.reset(rows)
         evaluation.set_times(*batch[2:4])
@@ -98,7 +106,7 @@ class Rerun:
     def record(
         self, state: Rows, index: int, effect: Effect, detector: NondeterminismDetector
     ) -> Batch:
-        """Return the batch of an effect, given the state before it.
+        """Run the calls of an effect on `state`, the rows before it; return the batch to record.
 
         A step is compared later only if it gives the logged rows, does the same twice, and uses no
         clock, random source or file.
@@ -106,7 +114,7 @@ class Rerun:
         batch = self._record(state, index, effect, detector)
         if not _unchecked(batch):
             return batch
-        # Releases up to 0.3.0 have logged other pages for the same entries of a table.
+        # Releases up to 0.3.0 split a table into pages differently, so try their way too.
         context = copy_context()
         context.run(GROWS_AS_RELEASED.set, True)
         released = context.run(self._record, state, index, effect, detector)
@@ -122,7 +130,8 @@ class Rerun:
             return batch
         try:
             so_far = self._adoption(state)
-        except (SchemaError, ConversionFailed):  # a state of code that is gone
+        # The state is from an earlier class, and the present class cannot migrate it.
+        except (SchemaError, ConversionFailed):
             steps += [[at, call, {}, None] for at, call in enumerate(commands)]
             return batch
         if so_far:
@@ -178,12 +187,15 @@ class Rerun:
 
 
 def _unchecked(batch: Batch) -> int:
-    """Return how many steps of a batch are not compared."""
+    """Return the number of steps in a batch that have no result, and so are never compared."""
     return sum(result is None for *_, result in batch[-1])
 
 
 def words_of(answer: Answer) -> str:
-    """Return a result in readable words; without the line of an error, which may move."""
+    """Return the result of a call in readable words.
+
+    An error's line number is left out, because it changes when the code is edited.
+    """
     succeeded, value = answer
     try:
         match decode_any(value or b""):
@@ -201,7 +213,10 @@ def words_of(answer: Answer) -> str:
 def _differences(
     scopes: Sequence[Scope], recorded_fields: Iterable[str], keys: Sequence[bytes]
 ) -> Iterator[tuple[str, str]]:
-    """Yield the first difference in each field, as values: a new schema may store other bytes."""
+    """Yield the first difference between two states in each field, as a pair of texts.
+
+    Decoded values are compared, because a new schema may store equal values as other bytes.
+    """
     declared = {one.stored_as: name for name, one in scopes[0].binding.cls.fields.items()}
     names = [declared[key] for key in recorded_fields if key in declared]
     for name in [*names, "timers"]:
@@ -220,7 +235,10 @@ def _differences(
 
 
 def _content(scope: Scope, name: str) -> dict[tuple[Any, ...], Any]:
-    """Return the values of a field by their subscripts."""
+    """Return the items of a machine's field, or its timers, by their key or index in a tuple.
+
+    A field that is no container has its value under the empty tuple.
+    """
     if name == "timers":
         return {(number,): _call_of(scope, timer) for number, timer in scope.timers.items()}
     held, container = getattr(scope.machine, name), scope.binding.cls.fields[name].container
@@ -234,7 +252,10 @@ def _content(scope: Scope, name: str) -> dict[tuple[Any, ...], Any]:
 
 
 def _changed_rows(scope: Scope, name: str, keys: Sequence[bytes]) -> list[Any]:
-    """Return a field's row and its items among some keys, which spares reading all of them."""
+    """Return the part of a field that the rows with the given keys hold, and its header row.
+
+    Comparing only this part of two states avoids reading the whole field.
+    """
     is_timers = name == "timers"
     header = scope.rows.get(layout.TIMERS if is_timers else scope.binding.keys[name])
     container = dict if is_timers else scope.binding.cls.fields[name].container

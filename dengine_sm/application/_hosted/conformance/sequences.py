@@ -39,25 +39,33 @@ from dengine_sm.contract import Entry
 
 Invariants: TypeAlias = Mapping[str, Callable[[Any], object]]
 Origin: TypeAlias = tuple[int, type, int]
-"""The step that first showed a value, its class, and its position among the step's new ones."""
+"""Identifies a value across runs of a sequence: the number of the step that first returned or
+stored it, its class, and its position among that step's new values of the class.
+"""
 
 _WAITS_MS = (1, 10, 1000, 100_000, 3_600_000, 366 * 86_400_000)
 _MOST_ITEMS = 50
-"""The search takes values from this many items of a container, and tries as many arguments."""
+"""The search takes reusable values from at most this many items of a container. Shrinking tries at
+most this many simpler values for an argument.
+"""
 _MOST_CHARS = 200
 _LARGEST_COUNT = 1000
-"""A larger number is reused only as an id: a command may loop that often."""
+"""An integer beyond this limit is reused only for an argument that is an id, because a command may
+take another argument as the count of a loop.
+"""
 
 
 @attrs.frozen
 class Step:
-    """A call of a method; without a name, time that passes."""
+    """One step of a sequence: a call of the method `name`, or a wait if the name is empty."""
 
     number: int
     name: str = ""
     arguments: Arguments = attrs.field(factory=dict)
     origins: Mapping[str, Origin] = attrs.field(factory=dict)
-    """The origins of the reused arguments, because a random id differs in the next run."""
+    """For each argument that reuses an earlier value, where that value came from. Shrinking runs
+    the steps again, and has to find the value anew, because a random id differs in each run.
+    """
     wait_ms: int = 0
 
 
@@ -68,7 +76,8 @@ class Search:
         trial: the trial that opens the machines.
         machine: the class of those machines.
         given: the user's strategies.
-        invariants: if there are any, only they are judged, not the calls.
+        invariants: the functions to check after each step. If there are any, a call that fails is
+            no finding.
     """
 
     def __init__(
@@ -89,15 +98,18 @@ class Search:
         }
         self._reusable = {name: reusable_classes(call, given) for name, call in self._calls.items()}
         self._outcomes: dict[str, Counter[str]] = defaultdict(Counter)
-        """Counts how often each method raised each error; the empty text counts successes."""
+        """How often each method has raised each error. The empty text counts the successful calls.
+        """
         self._accepted: dict[str, list[Arguments]] = defaultdict(list)
-        """Drawn arguments that have succeeded: they build the state that other calls need."""
+        """For each method, the drawn arguments with which it has succeeded. They are used again,
+        because such calls build the state that other calls need.
+        """
         self._time_ms = FIRST_TIME_MS
-        """When the present sequence begins."""
+        """The wall-clock time at which the present sequence begins."""
         self.tally = Tally()
 
     def run(self) -> None:
-        """Search, and shrink each new finding."""
+        """Run random sequences of calls; shrink each new finding, and add it to the trial."""
         findings = self._trial.findings
         times_ms = itertools.cycle([FIRST_TIME_MS] * 6 + AWKWARD_TIMES_MS * 3)
         for _ in range(self._trial.effort(30, 200, 3000)):
@@ -116,7 +128,7 @@ class Search:
                     findings[what] = self._shrink(finding, run.steps[:length])
 
     def never_succeeded(self) -> list[dict[str, Any]]:
-        """Return name, number of calls and most frequent error of methods that never returned."""
+        """Return the name, call count and most frequent error of each method that always raised."""
         found = []
         for name in self._calls:
             outcomes = self._outcomes[name]
@@ -140,7 +152,8 @@ class Search:
     def _random_steps(self, values: Values) -> Iterator[Step]:
         rng = self._rng
         names = ["", *(name for name, parts in self._samples.items() if all(parts))]
-        # Uneven weights: some sequences only fill the state, others also drain it.
+        # The weights are uneven, so that some sequences only fill the state, and others also drain
+        # it.
         weights = [0.05 + rng.random() ** 2 for _ in names]
         length = self._trial.effort(30, 50, 80)
         for number, name in enumerate(rng.choices(names, weights, k=length)):
@@ -160,7 +173,7 @@ class Search:
             yield Step(number, name, arguments, origins)
 
     def _shrink(self, finding: Finding, steps: list[Step]) -> Finding:
-        """Delete and simplify steps while the finding stays."""
+        """Delete and simplify steps as long as the finding recurs; return its shortest form."""
 
         def keep_if_it_fails(candidate: list[Step]) -> bool:
             nonlocal finding, steps
@@ -206,7 +219,7 @@ def _with_simpler(step: Step, samples: Sequence[Arguments]) -> Iterator[Step]:
 
 
 class CallSequence:
-    """One sequence on a new machine."""
+    """Runs one sequence of steps on a new machine, and collects its errors and findings."""
 
     def __init__(
         self, invariants: Invariants, timer_failures: list[tuple[str, str]], time_ms: int
@@ -217,13 +230,16 @@ class CallSequence:
         self.errors: list[str] = []
         """The error of each call; empty if the call succeeded."""
         self.findings: dict[str, tuple[Finding, int]] = {}
-        """Each finding comes with the number of steps that led to it."""
+        """Each finding by its `what`, with the number of steps that led to it."""
         self._invariants, self._timer_failures = invariants, timer_failures
         self._history = [f"it is {shown_time(time_ms)}"] * (time_ms != FIRST_TIME_MS)
         self._time_ms, self._elapsed_ms = time_ms, 1
 
     def perform(self, reference: EffectLog, steps: Iterable[Step]) -> None:
-        """Run steps, and look at the machine before the first and after each."""
+        """Run steps on the reference machine, and inspect it before the first and after each.
+
+        Each inspection checks the invariants, and collects the stored values for reuse.
+        """
         reference.evaluate(self._entry(b""))
         self._look(reference.machine(), -1, None)
         for step in steps:
@@ -239,7 +255,7 @@ class CallSequence:
             self._look(reference.machine(), step.number, result)
 
     def note(self, what: str, expected: str, observed: str) -> None:
-        """Keep the first finding of a kind."""
+        """Add a finding with the history so far, unless an earlier one has the same `what`."""
         if what not in self.findings:
             finding = Finding(what, expected, shown(observed), tuple(self._history))
             self.findings[what] = finding, len(self.steps)
@@ -285,7 +301,8 @@ class CallSequence:
     ) -> tuple[Any, Exception | None]:
         try:
             return reference.machine().run_query(call, (), kwargs), None
-        except Exception as exc:  # reaches the caller; a KeyError may well be meant
+        # A query may raise any exception to its caller, such as an intended KeyError.
+        except Exception as exc:
             if isinstance(exc, TypeError) and str(exc).startswith("a query changed the state"):
                 self._note_call(f"{call.name}()", "no change of the state", str(exc))
             return None, exc
@@ -320,7 +337,7 @@ class Values:
         self._texts: set[str] = set()
 
     def add(self, number: int, found: Iterable[Any]) -> None:
-        """Keep the values that a step shows for the first time."""
+        """Keep the new identifiers among the values that step `number` has returned or stored."""
         counts = Counter[type]()
         for value in itertools.chain.from_iterable(map(_identifiers_in, found)):
             if (text := repr(value)) not in self._texts and len(text) <= _MOST_CHARS:
@@ -329,7 +346,7 @@ class Values:
                 counts[type(value)] += 1
 
     def matching(self, argument: str, classes: set[Any]) -> list[tuple[Origin, Any]]:
-        """Return the values that an argument can take."""
+        """Return the known values that an argument of these classes can take, with origins."""
         is_id = argument == "id" or argument.endswith("_id")
         return [
             (origin, value)
@@ -339,7 +356,10 @@ class Values:
         ]
 
     def arguments_of(self, step: Step) -> Arguments:
-        """Return a step's arguments, with this run's values for those that were another run's."""
+        """Return a step's arguments, with each reused value replaced by its value in this run.
+
+        The step may come from an earlier run, in which a random id was different.
+        """
         return step.arguments | {
             name: self._by_origin[origin]
             for name, origin in step.origins.items()
@@ -357,14 +377,15 @@ def _stored_in(machine: Any) -> Iterator[Any]:
 
 
 def _identifiers_in(value: Any) -> Iterator[Any]:
-    """Yield the parts of a value that may identify something."""
+    """Yield the strings, bytes, integers, UUIDs and records in a value, for reuse as arguments."""
     cls = type(value)
     if cls in (str, bytes, UUID) or (cls is int and value.bit_length() <= 256):
         yield value
     elif is_record(cls):
         yield value
         yield from _identifiers_in([getattr(value, name) for name in compared(cls)])
-    elif has_fields(cls) or is_model(cls):  # itself it may change, so it is not reused
+    # The object may be changed later, so only its parts are reused.
+    elif has_fields(cls) or is_model(cls):
         yield from _identifiers_in(
             [*(values_of(value) if has_fields(cls) else vars(value)).values()]
         )
@@ -375,7 +396,7 @@ def _identifiers_in(value: Any) -> Iterator[Any]:
 
 
 def _sample(strategy: SearchStrategy[Arguments], count: int, seed: int) -> list[Arguments]:
-    """Return some values, the simplest first; none if validators refuse them all."""
+    """Return arguments that a strategy draws, the simplest first; none if validators refuse all."""
     try:
         drawn = draw(strategy, count, seed)
     except Unsatisfiable:
@@ -385,14 +406,17 @@ def _sample(strategy: SearchStrategy[Arguments], count: int, seed: int) -> list[
 
 @contextmanager
 def _timer_failures() -> Iterator[list[tuple[str, str]]]:
-    """Collect name and error of scheduled commands that fail, which the machine only logs."""
+    """Yield a list that collects the name and the error of each scheduled command that fails.
+
+    The machine only logs these failures, so they are taken from its logger.
+    """
     failures: list[tuple[str, str]] = []
 
     def collect(record: logging.LogRecord) -> bool:
         match record.args:
             case (str(name), int(), CommandFailed() as error, *_):
                 failures.append((name, str(error)))
-        return False  # shrinking would repeat the line hundreds of times
+        return False  # Drop the log record, which shrinking would repeat hundreds of times.
 
     logger.addFilter(collect)
     try:

@@ -86,14 +86,14 @@ class MachineTests(Fixtures):
     """
 
     def __init_subclass__(cls) -> None:
-        """Draw the commands from the class."""
+        """Check the subclass's `strategies`, and derive its workload from its `machine`."""
         super().__init_subclass__()
         check_strategies(cls.__qualname__, cls.machine, cls.strategies)
         cls.workload = machine_workload(cls.machine, cls.strategies)
 
     @pytest.fixture
     def open_state_machine(self) -> Callable[[Path], StateMachine]:
-        """Return what runs the machine."""
+        """Return a function that constructs the `Application` that runs `machine`."""
         return functools.partial(Application, self.machine)
 
     @check(MACHINE_PROMISES["COMMANDS"])
@@ -166,7 +166,11 @@ class MachineTests(Fixtures):
 def _expect_pure_converters(
     case: Case, old: Machine, newest: type[Machine], detector: NondeterminismDetector
 ) -> None:
-    """Convert each value of a dict twice: until it is stored, every read converts it again."""
+    """Note a finding for each converter whose result does not depend on its argument alone.
+
+    Each value in the old machine's dicts is converted twice, under the detector. A converter must
+    be pure, because every read converts an old value again until the new value is stored.
+    """
     expected = "a result that depends on the argument alone"
     for name, field in old.fields.items():
         values = [*getattr(old, name).values()] if field.has_keys else []
@@ -185,7 +189,7 @@ def _expect_pure_converters(
 
 
 def machine_workload(machine: type[Machine], given: Strategies = MappingProxyType({})) -> Workload:
-    """Return commands of a class, and reads of its fields."""
+    """Return a workload that draws the commands of a `Machine` class, and reads its fields."""
     calls = [
         st.builds(functools.partial(_call, call), *parts_of(call, given))
         for call in machine.operations.values()
