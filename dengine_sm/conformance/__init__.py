@@ -1,20 +1,25 @@
 """The conformance kit tests that a state machine keeps the contract of `dengine_sm.contract`.
 
-_suite.py       StateMachineTests, the class to inherit from
-_checks/        a check for each clause
-_first_pass/    the cheap part of each clause, which runs first and names the cause
-workload.py     the commands that the kit applies, and how it reads the state
-_harness/       one run of a check: the subject under test, its findings, and the verdict
-_faults/        kills, power loss, full disks, and the detector of nondeterminism
-_fuzz/          hostile commands, reloads and hash seeds, with the workload's own commands
-_scale/         large states and large chunks
-_engine/        checks of a storage engine, compared with a dict
-_key_value/     the workload and the reference model for key-value machines
-_log_store/     LogStoreTests, for the store of a shared log
-_backup_target/ BackupTargetTests, for the target of a backup
-_hosts/         the processes and faults with which those two live the life of a node
-_report.py      the result of `dengine-sm conformance`
-_machine_class.py  the class that this command names
+_suite.py           StateMachineTests, the class to inherit from
+workload.py         the commands that the kit applies, and how it reads the state
+_checks/            a check for each clause of that contract
+_first_pass/        the cheap part of each clause, which runs first and names the cause
+_harness/           one run of a check: the subject under test, its findings, and the verdict
+_faults/            kills, power loss, full disks, damaged files, the detector of nondeterminism
+_fuzz/              hostile commands, reloads and hash seeds, with the workload's own commands
+_scale/             large states and large chunks
+_life/              a real node through restarts, kills and restores, beside a reference replica
+_engine/            checks of a storage engine, compared with a dict
+_key_value/         the workload and the reference model for key-value machines
+_log_store/         LogStoreTests, for the store of a shared log
+_backup_target/     BackupTargetTests, for the target of a backup
+_hosts/             the processes and faults that LogStoreTests and BackupTargetTests share
+pytest_plugin.py    the kit's options, shared fixtures and summary in pytest
+_option_aliases.py  the names that the options had before they got a prefix
+test_backend.py     the test classes that `dengine-sm conformance` runs on a state machine
+_machine_class.py   imports and checks the class or backend that this command names
+_report.py          the result of this command, in the terminal, as JSON and as a page
+templates/          the template of that page
 
 `MachineTests`, for a `Machine` class, is in `application/_hosted/conformance/`.
 """
@@ -37,7 +42,7 @@ __all__ = ["BackupTargetTests", "LogStoreTests", "MachineTests", "StateMachineTe
 
 
 def __getattr__(name: str) -> Any:
-    """Load the kit late: every pytest run imports this package for its plugin."""
+    """Import the kit only on first use, because every pytest run imports this package."""
     modules = {
         "BackupTargetTests": "._backup_target.suite",
         "LogStoreTests": "._log_store.suite",

@@ -1,4 +1,7 @@
-"""The class that the kit was asked to check; only a `Machine` loads the checks for one."""
+"""Imports and checks the class or backend that `dengine-sm conformance` names.
+
+The checks of a `Machine` are imported only if the name leads to a `Machine`.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +38,13 @@ if TYPE_CHECKING:
     from dengine_sm.application._hosted.conformance.suite import MachineTests
 
 _SIGNS = {"apply", "query", "apply_chunk", "last_applied", "__getattr__"}
-"""A class with one of these is meant as a state machine, and the loader lists its mistakes."""
+"""A class that has one of these attributes is taken for a state machine, so that the loader lists
+its mistakes.
+"""
 
 
 def names_a_class(name: str) -> bool:
-    """Tell MODULE:CLASS from the name of a backend."""
+    """Tell whether a name has the form MODULE:CLASS, and is not the name of a backend."""
     return ":" in name and not entry_points(group=GROUP, name=name)
 
 
@@ -51,7 +56,7 @@ def _imported(place: str) -> Any:
 
 
 def machine_tests_of(name: str) -> type[MachineTests] | None:
-    """Return the tests of an application; None for a backend that is no `Machine`.
+    """Return the `MachineTests` for a backend or MODULE:CLASS; None if that is no `Machine`.
 
     Raises:
         ConfigError: MODULE:CLASS cannot be imported.
@@ -106,7 +111,7 @@ def _on_engine(engine: Any, directory: Path) -> KeyValueStateMachine:
 
 
 def check_subject(name: str, options: Mapping[str, Any]) -> None:
-    """Check a backend or a class as a node does, and that the kit has commands for it.
+    """Check a backend or a class as a node does, and verify that the kit has commands for it.
 
     Raises:
         ConfigError, PluginError: the kit cannot test it.
@@ -134,5 +139,7 @@ def _check_as_a_node(check: Callable[..., object]) -> None:
     try:
         check()
     except ContractViolationError:
-        check(is_thorough=True)  # a node lists an engine's symptoms, and this names their cause
+        # A node's check lists only the symptoms of a faulty engine. The thorough check raises an
+        # error that names their cause.
+        check(is_thorough=True)
         raise

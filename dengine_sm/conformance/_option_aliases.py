@@ -9,20 +9,24 @@ from typing import Any
 import pytest
 
 SET_BY_ALIAS = pytest.StashKey[set[str]]()
-"""The attributes that the project has assigned under their earlier names."""
+"""The stash key for the names of the kit's options that the tested project has set through their
+earlier, unprefixed names.
+"""
 
 
 def add_aliases(config: Any, aliases: Mapping[str, str]) -> None:
     """Let some attributes of pytest's `config.option` stand for others.
 
-    An alias ends when the project adds an option of that name, which it may do during collection.
-    A copied value would not do, because pytest would then keep it in place of the option's default.
+    An alias ends when the tested project adds an option of that name, which it may do during
+    collection. Copying the value to the alias would not do, because pytest would then keep the copy
+    in place of the new option's default.
     """
 
     def meant(name: str) -> str:
         if name not in aliases or name in vars(config.option):
             return name
-        # pytest has no public list of its options, and has moved this one to the parser.
+        # pytest has no public list of its options, and newer versions keep the private `_opt2dest`
+        # on the parser.
         known = getattr(config, "_opt2dest", None) or getattr(config._parser, "_opt2dest", {})
         return name if name in known.values() else aliases[name]
 

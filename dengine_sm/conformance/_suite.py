@@ -46,7 +46,7 @@ class Fixtures:
     Without this attribute, it is what the class that `open_state_machine` returns declares.
     """
     workload: ClassVar[Workload | None] = None
-    """Commands of a machine that is not key-value."""
+    """The commands and reads for a machine that is not key-value."""
 
     @pytest.fixture
     def open_state_machine(self) -> Factory:
@@ -74,7 +74,8 @@ class Fixtures:
         earlier = [*getattr(self, "earlier_versions", ()), *map(earlier_version, places)]
         subject = attrs.evolve(self._adapted(request, subject), earlier_versions=earlier)
         if subject.load:
-            conformance_server(subject.load)  # gets ready while the first checks do without
+            # The fork server loads in the background, while the first checks run without it.
+            conformance_server(subject.load)
         option = request.config.getoption
         name, options = (
             option("--dengine-sm-state-machine"),
@@ -92,7 +93,7 @@ class Fixtures:
             yield trial
 
 
-class StateMachineTests(  # pytest runs the tests of the last class first
+class StateMachineTests(  # pytest runs the tests of the last base first
     DeterminismChecks, ReadChecks, SnapshotChecks, CrashChecks, ApplyChecks, StartChecks, Fixtures
 ):
     """Checks every promise of a state machine. A subclass overrides one fixture.
@@ -136,7 +137,7 @@ class StateMachineTests(  # pytest runs the tests of the last class first
     """
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Refuse to replace a check: it would pass unseen."""
+        """Refuse a subclass that overrides a check, which would pass without having run."""
         super().__init_subclass__(**kwargs)
         refuse_replacing(cls, [check.__name__ for check in CHECKS.values()])
 
@@ -150,9 +151,10 @@ CHECKS: Mapping[str, Callable[[Any, Trial], None]] = {
 
 
 def _scratch(profile: str) -> str | None:
-    """Return a place in memory if it has room, where syncs take no time; None: the usual place.
+    """Return `/dev/shm` for the kit's files if it has room, or None for the default directory.
 
-    Whether a machine syncs what it must is seen by following its calls.
+    Syncs take no time in memory. The kit can still tell whether a machine syncs what it must,
+    because it traces the system calls.
     """
     in_memory = "/dev/shm"  # noqa: S108 - a new directory is made there
     if "TMPDIR" in os.environ or profile == "deep" or not os.access(in_memory, os.W_OK):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def _options() -> dict[str, dict[str, Any]]:
-    """Return the settings of each option, by its released spelling."""
+    """Return the `addoption` arguments of each option, by its earlier, unprefixed flag."""
 
     def repeatable(metavar: str, text: str) -> dict[str, Any]:
         return {"metavar": metavar, "action": "append", "default": [], "help": text}
@@ -64,12 +64,17 @@ def _dest(flag: str) -> str:
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
-    """Add the kit's options; with both spellings if the project loads this module by its name."""
+    """Add the kit's options to pytest, with the prefix `--dengine-sm-`.
+
+    If the tested project loads this module by its name, the unprefixed flags of earlier releases
+    are added too.
+    """
     group = parser.getgroup("dengine_sm", "dengine_sm conformance kit")
     for released, settings in _options().items():
         others = [released] if pluginmanager.has_plugin(__name__) else []
         group.addoption(_prefixed(released), *others, **settings)
-    # `getoption` looks for a flag that it does not know among the attributes.
+    # `getoption` looks up an unknown flag among the attributes of `config.option`, so the flags
+    # themselves need aliases too.
     aliases = {name: _dest(_prefixed(one)) for one in _options() for name in (one, _dest(one))}
     add_aliases(pluginmanager.get_plugin("pytestconfig"), aliases)
 
@@ -78,9 +83,10 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 def pytest_load_initial_conftests(
     early_config: pytest.Config, parser: pytest.Parser, args: list[str]
 ) -> Any:
-    """Add the released spellings that are given, and that the project does not know.
+    """Add each unprefixed flag of earlier releases that is on the command line and unknown.
 
-    One that is not given stays free, because a `conftest.py` may still add it during collection.
+    A flag that is not on the command line is not added, because a `conftest.py` may still add an
+    option of that name during collection.
     """
 
     def unknown() -> dict[str, dict[str, Any]]:
@@ -94,7 +100,8 @@ def pytest_load_initial_conftests(
         for released, settings in free.items():
             dest = _dest(_prefixed(released))
             parser.getgroup("dengine_sm").addoption(released, dest=dest, **settings)
-        # pytest has taken their values for paths, and so has not looked into `testpaths`.
+        # pytest has taken the values of these flags for paths, and so has not looked for a
+        # `conftest.py` in `testpaths`.
         early_config.known_args_namespace.file_or_dir = parser.parse_known_args(args).file_or_dir
         early_config.pytest_load_initial_conftests(early_config)
     return result
@@ -107,7 +114,12 @@ def _seconds(text: str) -> float:
 
 
 def _subject(config: pytest.Config, flag: str) -> Any:
-    """Return what to report on; another project may use `option.state_machine` for itself."""
+    """Return the value of an option that names the plugin to test, or None if the kit ignores it.
+
+    Another project may use an unprefixed attribute such as `option.state_machine` for itself. A
+    value that was set that way counts only if the run names the kit's package or asks for a report
+    file.
+    """
     if _dest(flag) in config.stash[SET_BY_ALIAS]:
         wants_file = config.option.dengine_sm_json or config.option.dengine_sm_report
         if not (wants_file or any(one.startswith(f"{__package__}") for one in config.args)):
@@ -116,7 +128,10 @@ def _subject(config: pytest.Config, flag: str) -> Any:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Report on the plugin that is named, also by a `conftest.py`, whose hook runs first."""
+    """Register the `Reporter` if an option names a plugin to test.
+
+    A `conftest.py` may set that option too, because its `pytest_configure` runs before this one.
+    """
     if config.getoption("--dengine-sm-timeout"):
         from dengine_sm.conformance._harness.watchdog import TERMINAL
 
@@ -163,7 +178,10 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: Any) 
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Say what the checks left out or measured; a warning would fail a run with `-W error`."""
+    """Print what the checks have left out, measured or warned of.
+
+    Python warnings are not used for this, because they would fail a run with `-W error`.
+    """
 
     def reported(name: str) -> Iterator[tuple[str, Any, Any]]:
         stats = terminalreporter.stats
@@ -181,7 +199,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             for line in (*lines, *advice):
                 terminalreporter.write_line(line)
 
-    # Each worker of pytest-xdist reports the same.
+    # Each worker of pytest-xdist reports the same counts, so duplicate lines are removed.
     exercised = [line for tests, _, one in reported("exercised") for line in _exercised(tests, one)]
     section("exercised by the short histories", [*dict.fromkeys(exercised)], yellow=False)
     section(
@@ -230,7 +248,11 @@ def _exercised(tests: str, counts: dict[str, Any]) -> Iterator[str]:
 
 
 class _Fixtures:
-    """Registered once the kit is imported, so that they hide no fixture of another project."""
+    """The kit's shared fixtures, as a pytest plugin.
+
+    The plugin is registered only once the kit is imported, so that it hides no fixture of a project
+    that does not use the kit.
+    """
 
     @pytest.fixture(scope="session")
     @staticmethod
@@ -243,7 +265,9 @@ class _Fixtures:
 
             def server(load: Any) -> ForkServer:
                 if str(load) not in servers:
-                    stack.close()  # one at a time: the tests of a class come together
+                    # One server at a time is enough, because the tests of a class run one after the
+                    # other.
+                    stack.close()
                     servers.clear()
                     started = ForkServer(load, f"{__package__}._suite")  # it imports every check
                     started.timeout_s = pytestconfig.option.dengine_sm_timeout or started.timeout_s

@@ -23,10 +23,10 @@ _NO_READS: Mapping[str, Any] = MappingProxyType({})
 
 
 class Model(Protocol):
-    """A machine as its specification has it, by the simplest means."""
+    """A simple implementation of a machine's specification, which gives the expected results."""
 
     def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
-        """Execute an entry; return the outcome and value that are due."""
+        """Execute an entry, and return its expected outcome and value."""
         ...
 
     def state(self) -> Mapping[str, Any]:
@@ -56,7 +56,9 @@ class Workload:
     reads: Mapping[str, Callable[[Any], Any]] = attrs.field(default=_NO_READS)
     """Reads that show the whole state together. Each is one call, so one point in time."""
     model: Callable[[], Model] | None = None
-    """Gives the expected results. Without it, another machine does, which gets single entries."""
+    """Constructs the `Model` that gives the expected results. Without a model, a second machine
+    gives them, which gets one entry at a time.
+    """
     describe: Callable[[bytes], str] = repr
     """Returns a command in readable words."""
     grow: Callable[[int, str], bytes] | None = None
