@@ -4,14 +4,14 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from node.test_snapshot_timing import _short_polls as _short_polls
-from node.test_snapshot_timing import published, settled
-from node.test_snapshot_timing import start as start
+from dengine_sm.node._internal import core_of
+from node.snapshotting_nodes import _short_polls as _short_polls
+from node.snapshotting_nodes import published, settled
+from node.snapshotting_nodes import start as start
 from support.polling import until_async
 from support.wallets import Wallet, crash, total, wallet
 
 from dengine_sm import DEngineError, SnapshotError, Survives
-from dengine_sm.node._internal import core_of
 
 in_memory_and_on_disk = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 
