@@ -103,13 +103,12 @@ class _SysWithout:
 
 @pytest.fixture(autouse=True, scope="module")
 def _without_other_tests(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Count only the test modules that this one uses as code of its application.
+    """Count no other test module as code of this module's application.
 
     A connection or node hashes the file of each loaded module, and pytest loads hundreds of them.
     """
-    used = {getattr(one, "__module__", None) for one in vars(request.module).values()}
     tests = {name for name in [*sys.modules] if name.rpartition(".")[2].startswith("test_")}
     with pytest.MonkeyPatch.context() as patch:
-        hidden = tests - used - {request.module.__name__}
+        hidden = tests - {request.module.__name__}
         patch.setattr("dengine_sm._connect.loaded_code.sys", _SysWithout(hidden))
         yield

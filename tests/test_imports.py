@@ -1,7 +1,8 @@
-"""What `import dengine_sm` loads, and the old paths of modules."""
+"""What `import dengine_sm` loads, the old paths of modules, and what the tests import."""
 
 import ast
 import importlib
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -98,3 +99,19 @@ def test_the_lint_finds_private_members_of_other_packages(tmp_path):
     )
 
     assert sorted(private_uses(package)) == ["p/b.py:1: _x", "p/b.py:2: _y", "p/b.py:3: _hidden"]
+
+
+def test_no_test_module_imports_another():
+    """What tests share belongs in a module of their folder, or in `tests/support/`."""
+    tests = sorted(Path(__file__).parent.rglob("test_*.py"))
+    names = {path.stem for path in tests}
+    statement = re.compile(r"^ *(?:from [\w.]+ )?import (?:\([^)]*|.*)", re.MULTILINE)
+    imported = {
+        (str(path), word)
+        for path in tests
+        for found in statement.findall(path.read_text())
+        for word in re.findall(r"\w+", found)
+        if word in names
+    }
+
+    assert imported == set()
