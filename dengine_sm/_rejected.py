@@ -21,12 +21,16 @@ else:
 _STORED_MODULE = "dengine_sm.application.failures"
 """Stored answers and pickles name this module for `Rejected` and `DeployPending`."""
 REJECTIONS: dict[tuple[str, str], type[Rejected]] = {}
-"""The subclasses, by module and name."""
+"""The subclasses of `Rejected`, by their module and qualified name."""
 
 
 @dataclass_transform(eq_default=False, kw_only_default=True, field_specifiers=(attrs.field,))
 class _FieldsError(DEngineError):
-    """Type checkers see the fields of its subclasses, but would not see its own."""
+    """The base of `Rejected`, which makes type checkers treat annotations as fields.
+
+    It is a separate class because `dataclass_transform` applies only to the subclasses of the class
+    that it decorates.
+    """
 
 
 class Rejected(_FieldsError):  # noqa: N818 - says what happened
@@ -59,7 +63,7 @@ class Rejected(_FieldsError):  # noqa: N818 - says what happened
     def encoded(
         self, codec_of: Callable[[_internal.Type], _internal.Codec] | None = None
     ) -> dict[str, Any]:
-        """Return the fields for an answer of a `Machine`."""
+        """Return the encoded fields of this rejection, as the answer of a `Machine` holds them."""
         from dengine_sm.application.failures import encode_fields
 
         return encode_fields(self, codec_of) if codec_of else encode_fields(self)
@@ -72,14 +76,16 @@ class Rejected(_FieldsError):  # noqa: N818 - says what happened
         module: str = "",
         *bases: Sequence[str],
     ) -> Rejected:
-        """Return an exception of a class by its name; of a base if that is not known here.
+        """Rebuild a rejection from its class name and its encoded fields.
+
+        If this process does not know the class, the result is an instance of a base class.
 
         Args:
-            kind: name of the class.
-            fields: encoded.
-            names: those that the command sees.
-            module: of the class, where it was raised.
-            bases: name and module of each, the nearest first.
+            kind: the name of the class.
+            fields: the encoded fields.
+            names: the names that are in scope for the command.
+            module: the module of the class in the process that raised the rejection.
+            bases: the name and the module of each base class, the nearest first.
         """
         from dengine_sm.application.failures import decode_rejection
 

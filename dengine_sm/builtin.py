@@ -9,7 +9,10 @@ from dengine_sm.plugins import Backend, LogBackend, hookimpl
 
 @hookimpl
 def dengine_sm_backends() -> list[Backend]:
-    """Return the default backend, under both of its names; the log loads without it."""
+    """Return the default backend under both of its names, `file` and `memory`.
+
+    The backend is imported only here, so that the log `embedded` loads without it.
+    """
     from dengine_sm.kv._file_backend import file_backends
 
     return file_backends()

@@ -30,11 +30,11 @@ from dengine_sm.errors import ConfigError
 
 ENV_PREFIX = "DENGINE_SM__"
 _SHORTEST_TOKEN = 20
-"""Nobody can guess a longer one."""
+"""The fewest characters of a root token. A token of this length cannot be guessed."""
 
 
 def _names_only(options: Any) -> str:
-    """Show options without values: only their plugin knows which are secrets."""
+    """Show the names of options without their values, since only a plugin knows its secrets."""
     is_instance = attrs.has(type(options))
     names = attrs.fields_dict(type(options)) if is_instance else options
     if not isinstance(names, Mapping):
@@ -52,8 +52,12 @@ def _data_dir(text: str) -> Path:
 
 
 def _directory(value: str | os.PathLike[str]) -> Path:
-    """Return a path. What is none stays as it is, and the start of a node refuses it."""
-    if not isinstance(value, Path):  # the default has to keep its identity
+    """Convert the value of `data_dir` to a `Path`.
+
+    A value that is no valid path is returned unchanged, and the start of a node refuses it.
+    """
+    # A `Path` is not copied, because `is_given` recognizes the default by its identity.
+    if not isinstance(value, Path):
         with suppress(ConfigError, TypeError):
             return location_text.directory_path(os.fspath(value))
     return cast("Path", value)
@@ -168,7 +172,7 @@ def _number(name: str, value: object, zero: float) -> Any:
     if value is defaults.NO_AGE or value is defaults.ONE_LIMIT:
         return value
     try:
-        # Adding 0 refuses what is no number.
+        # Adding 0 raises TypeError if the value is not a number.
         return number_of(name, value) + zero
     except (TypeError, ValueError) as exc:
         cause = exc if isinstance(value, str) else f"expected a number, {observed_text(value)}"
@@ -216,7 +220,7 @@ class HistorySection:
     """Keep this much of the history, such as `10GB`, unless it is older than `max_age_s`."""
 
     def __getstate__(self) -> dict[str, object]:
-        """Mark the limits that were not given."""
+        """Return the state for a pickle, with a marker class for each limit that was not given."""
         age, size = self.max_age_s, self.max_bytes
         is_unset = not size and (age is defaults.NO_AGE or age is defaults.ONE_LIMIT)
         size = defaults.DefaultInt() if is_unset else size
@@ -311,13 +315,16 @@ def host_and_port(_section: Any, attribute: Any, value: str) -> None:
 
 
 def optional_host_and_port(section: Any, attribute: Any, value: str) -> None:
-    """Accept the same, or nothing."""
+    """Accept `HOST:PORT` or an empty text, as a validator of attrs."""
     if value:
         host_and_port(section, attribute, value)
 
 
 def _address(text: str) -> str:
-    """Return `HOST:PORT` of a URL; the validator refuses what is neither."""
+    """Return the `HOST:PORT` in an address or a URL.
+
+    Any other text is returned unchanged, and the field's validator refuses it.
+    """
     if len(inputs.items(text)) > 1:
         raise ValueError(f"expected one address, observed {masked(text)!r}")
     try:
@@ -327,7 +334,10 @@ def _address(text: str) -> str:
 
 
 def _listen_address(text: str) -> str:
-    """Do the same, and say what to write in place of etcd's list of URLs."""
+    """Return the `HOST:PORT` in the value of `listen`, which may be a URL.
+
+    etcd accepts a list of URLs there, so the error for a list says what to write instead.
+    """
     if len(several := inputs.items(text)) > 1:
         port = _address(several[0]).rpartition(":")[2]
         raise ValueError(
@@ -420,7 +430,7 @@ class ServerSection:
 
 
 def is_loopback(address: str) -> bool:
-    """Tell whether only programs of this machine can connect to `HOST:PORT`."""
+    """Tell whether only programs of this host can connect to `HOST:PORT`."""
     host = address.rpartition(":")[0].strip("[]")
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -489,7 +499,8 @@ def load_config(
         _refuse_hidden(document)
         config = structure(NodeConfig, document, where="")
         if [*document.get("history", ())] == ["max_bytes"] and not config.history.max_bytes:
-            config = attrs.evolve(config, history=HistorySection(max_age_s=0))  # this 0 was given
+            # Here a lone `max_bytes = 0` comes from the user, so it ends a stored retention.
+            config = attrs.evolve(config, history=HistorySection(max_age_s=0))
         _check_scheme(document.get("server", {}).get("listen", ""), config.server)
         if cancels_log and not only:
             _check_cancelled_log(cancels_log, config.node.data_dir)
@@ -501,7 +512,7 @@ def load_config(
 
 
 def _variables(environ: Mapping[str, str] | None = None) -> Iterator[tuple[str, list[str], str]]:
-    """Yield the name, the place in the configuration and the text of each of our variables."""
+    """Yield the name, the setting's path and the text of each `DENGINE_SM__` variable."""
     for name, text in sorted((os.environ if environ is None else environ).items()):
         if name.startswith(ENV_PREFIX):
             yield name, name.removeprefix(ENV_PREFIX).lower().split("__"), text
@@ -514,7 +525,10 @@ def _value_at(table: Any, place: list[str]) -> Any:
 
 
 def _may_empty(variable: str, dotted: str, in_file: object) -> bool:
-    """Tell whether an empty variable counts. Shells and Compose make one of an unset variable."""
+    """Tell whether an empty environment variable overrides a setting, and warn if that is risky.
+
+    Shells and Docker Compose turn an unset variable into an empty one, so it may be an accident.
+    """
     if dotted == "backup.target" and in_file:
         text = "%s is empty, so the backup.target of the file holds; 'off' ends a backup"
         warn_once(inputs.logger.name, text, variable)
@@ -525,7 +539,11 @@ def _may_empty(variable: str, dotted: str, in_file: object) -> bool:
 
 
 def _check_cancelled_log(variable: str, data_dir: Path) -> None:
-    """Refuse a new local directory in place of the file's log; one with data opens as it did."""
+    """Raise `ConfigError` if an empty variable has cancelled the `log.url` of the file.
+
+    The node would otherwise start on a new, empty directory. A directory that already has a log of
+    its own opens with a warning.
+    """
     text = f"{variable} is empty, and cancels the log.url of the file"
     if not location_text.has_own_log(data_dir):
         raise ConfigError(f"{text}; set the variable to a URL, or unset it")
@@ -533,7 +551,7 @@ def _check_cancelled_log(variable: str, data_dir: Path) -> None:
 
 
 def with_task_switch(config: NodeConfig) -> NodeConfig:
-    """Apply `DENGINE_SM__NODE__RUN_TASKS=false`, which holds for any configuration."""
+    """Turn tasks off if `DENGINE_SM__NODE__RUN_TASKS` is false, whatever `config` says."""
     for name, place, text in _variables():
         if place == ["node", "run_tasks"] and inputs.unquote(text):
             try:
@@ -545,7 +563,7 @@ def with_task_switch(config: NodeConfig) -> NodeConfig:
 
 
 def unused_variables(config: NodeConfig) -> Iterator[str]:
-    """Yield the names of the variables that say something else than a configuration."""
+    """Yield the names of the `DENGINE_SM__` variables whose values `config` does not have."""
 
     def built(document: dict[str, Any]) -> NodeConfig | None:
         with suppress(ConfigError):
@@ -582,7 +600,7 @@ def _refuse_hidden(document: Mapping[str, Any]) -> None:
 
 
 def _check_scheme(listen: str, server: ServerSection) -> None:
-    """Refuse a URL that says something else about TLS than the certificate does."""
+    """Refuse a `listen` URL that has `http://` with a certificate, or `https://` without one."""
     wrong, expected = ("http", "https://") if server.tls_cert else ("https", "tls_cert and tls_key")
     if inputs.scheme(listen) == wrong:
         having = "with" if server.tls_cert else "without"
@@ -599,7 +617,10 @@ def _read(path: str | os.PathLike[str]) -> dict[str, Any]:
 
 
 def _of_variable(place: list[str], text: str) -> Any:
-    """Return a variable's value; a field that takes text gets text, also if that is a number."""
+    """Convert the text of an environment variable to the value of the setting at `place`.
+
+    A setting that takes text gets text, even if the text looks like a number.
+    """
     default: Any = NodeConfig()
     field = None
     for name in place:
@@ -613,7 +634,7 @@ def _of_variable(place: list[str], text: str) -> Any:
 
 
 def _put(table: dict[str, Any], place: list[str], value: Any) -> None:
-    """Set a value in nested tables; tables are merged."""
+    """Set the value at `place` in nested tables; a table is merged with an existing table."""
     name, *below = place
     if below:
         inner = table.get(name, {})
@@ -629,7 +650,7 @@ def _put(table: dict[str, Any], place: list[str], value: Any) -> None:
 
 
 def _parse(text: str) -> Any:
-    """Read a TOML number, boolean, string or array; any other text is itself."""
+    """Parse a TOML number, boolean, string or array; return any other text as a string."""
     import tomllib
 
     text = inputs.one_line(text)
@@ -644,7 +665,7 @@ def parse_options(options: Iterable[str]) -> dict[str, Any]:
     """Read `K=V` options of a command line into a table.
 
     Raises:
-        ConfigError: one of them has another form.
+        ConfigError: an option does not have the form `K=V`.
     """
     parsed: dict[str, Any] = {}
     for option in options:
@@ -666,7 +687,8 @@ def sections_to_toml(document: Mapping[str, Any]) -> str:
     for section, fields in document.items():
         lines.append(f"\n[{section}]")
         for name, value in fields.items():
-            # Beside a URL, these two mean something else when they are given.
+            # With a log URL, an omitted `name` or `data_dir` means the host name or a cache.
+            # Writing the default value would change that, so the line is commented out.
             is_unset = has_url and section == "node" and not is_given(value)
             lines.append(f"{'# ' * is_unset}{name} = {_toml(value)}")
     return "\n".join(lines).lstrip() + "\n"

@@ -388,7 +388,8 @@ class PlainStateMachine(Protocol):
     capitals. Where that is impossible, as with slots, the class is refused.
     """
 
-    # The loader checks it. No annotation lets pyright accept it both with and without `ClassVar`.
+    # The loader checks this attribute. It is hidden from type checkers, because no annotation lets
+    # pyright accept it both with and without `ClassVar`.
     if not TYPE_CHECKING:
         snapshot_format: str
         """Its name and version, such as `wallet/1`, as a class attribute."""
@@ -777,7 +778,7 @@ class BaseStateMachine:
         def len(self) -> int:
             """Return the number of live entries; see `StateMachine.len`."""
 
-    # The twelve
+    # The twelve methods that this class supplies
 
     def is_running(self) -> bool:
         """Tell whether `last_applied()` answers."""
@@ -863,7 +864,11 @@ class BaseStateMachine:
 
 
 def _whole(machine: BaseStateMachine) -> BaseStateMachine:
-    """Return a machine; for a `SimpleStateMachine`, whose `flush` may be its own, the adapter."""
+    """Return the object on which `BaseStateMachine` calls the other methods of the contract.
+
+    That is the machine itself, or the adapter of a `SimpleStateMachine`, whose author may use a
+    name such as `flush` for another purpose.
+    """
     adapter_of = getattr(type(machine), "__adapter__", None)
     return machine if adapter_of is None else adapter_of(machine)
 

@@ -1,7 +1,7 @@
-"""Entries and results as columns, so that an object is made only when one is looked at.
+"""Stores entries and results as columns, and builds the object for an item only on access.
 
-A log hands on thousands of entries that a key-value machine reads as bare commands, and most
-results of a catch-up are never read. An object for each would double the cost of applying.
+A log delivers thousands of entries of which a key-value machine reads only the commands, and most
+results of a catch-up are never read. An object for each item would double the cost of applying.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class EntryBlock(_Columns[Entry]):
 
     @classmethod
     def of(cls, entries: Sequence[Entry]) -> EntryBlock:
-        """Return entries as a block; a block as it is.
+        """Return entries as a block; an `EntryBlock` is returned unchanged.
 
         Only the last entry's term is kept, which is all that a machine stores.
         """
@@ -120,7 +120,7 @@ class EntryBlock(_Columns[Entry]):
 
 
 class Values(Protocol):
-    """The values of results; a dict is one."""
+    """Looks up the values of results by their position; a dict has this interface."""
 
     @property
     def get(self) -> Callable[[int], bytes | None]:
@@ -129,14 +129,14 @@ class Values(Protocol):
 
 
 class Results(_Columns[ApplyResult]):
-    """One result per entry: `APPLIED` without a value, but for the exceptions.
+    """The results of consecutive entries; each is `APPLIED` and has no value, unless listed.
 
     Args:
         first_index: index of the first entry.
         length: number of entries.
-        rejected: positions of rejected entries.
-        values: position to value.
-        offset: position of the first entry.
+        rejected: the positions of the rejected entries.
+        values: the value of each entry that has one, by its position.
+        offset: the position of the first entry in `rejected` and `values`.
     """
 
     __slots__ = ("_length", "_offset", "_rejected", "_values", "first_index")

@@ -40,10 +40,11 @@ class DEngineError(Exception):
     """True if waiting is known not to help, as with a wrong password. No retry follows then."""
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Let `pickle` and `copy` skip our constructors, which need more than `args`."""
+        """Let `pickle` and `copy` skip this package's constructors, which need more than `args`."""
         cls = type(self)
         if not getattr(cls.__init__, "__module__", "").startswith("dengine_sm."):
-            return super().__reduce__()  # a user's constructor may fill more than `vars`
+            # A user's constructor may set state that is not in `vars(self)`, so it has to run.
+            return super().__reduce__()
         return partial(cls.__new__, cls), self.args, vars(self)
 
 

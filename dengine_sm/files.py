@@ -56,13 +56,15 @@ def is_full_disk(error: BaseException | None) -> bool:
 
 
 def has_room(path: Path) -> bool:
-    """Tell whether 16 MiB are free."""
+    """Tell whether the file system of a path has at least 16 MiB free."""
     disk = os.statvfs(path)
     return disk.f_bavail * disk.f_frsize >= _KEPT_FREE_BYTES
 
 
 def require_room(path: Path) -> None:
-    """Keep log and snapshots from filling the disk: the state needs room for what is committed.
+    """Refuse a write to the log or to a snapshot if the disk is nearly full.
+
+    The last free space is kept for the state, which has to store what is already committed.
 
     Raises:
         OSError: less than 16 MiB are free.
@@ -88,7 +90,8 @@ def sync_path(path: Path) -> None:
 def sync_tree(path: Path) -> None:
     """Make a directory durable, with everything in it."""
     for _ in range(20):
-        with suppress(FileNotFoundError):  # another thread has renamed a file, so find it again
+        # If another thread renames a file during the walk, the walk begins again.
+        with suppress(FileNotFoundError):
             return _sync_each(path, notices_renames=True)
     return _sync_each(path, notices_renames=False)
 
@@ -132,7 +135,7 @@ def is_elsewhere(path: Path) -> bool:
 
 
 def is_clutter(name: str) -> bool:
-    """Tell whether file systems, file browsers or deployment tools create such a name."""
+    """Tell whether a name is typical of file systems, file browsers or deployment tools."""
     return name.startswith(".") or name in ("lost+found", "Thumbs.db", "desktop.ini", "@eaDir")
 
 
@@ -142,7 +145,7 @@ def write_file(path: Path, content: bytes) -> None:
 
 
 def write_whole(path: Path, content: bytes) -> None:
-    """Do what `write_file` does, without adding a checksum."""
+    """Replace a small file atomically and durably. Unlike `write_file`, this adds no checksum."""
     aside = path.with_name(path.name + ".tmp")
     with storage_errors(path, "write"):
         fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -167,10 +170,10 @@ def read_file(path: Path) -> bytes:
 
 
 def checked_content(data: bytes, path: Path) -> bytes:
-    """Return the content in the bytes that `write_file` wrote at a path.
+    """Verify the bytes of a file that `write_file` wrote, and return them without the checksum.
 
     Raises:
-        CorruptionError: they are damaged.
+        CorruptionError: the checksum does not match; the message names `path`.
     """
     content, crc = data[:-_CRC_BYTES], data[-_CRC_BYTES:]
     if len(data) < _CRC_BYTES or zlib.crc32(content).to_bytes(_CRC_BYTES, "big") != crc:
@@ -236,14 +239,16 @@ class DirectoryLock:
                 self._held = stack.pop_all()
             return
         with storage_errors(self._path, "lock"), ExitStack() as stack:
-            # The directory too, because people delete lock files. NFS locks only the file.
+            # The directory is locked as well as the lock file, because people delete lock files. On
+            # NFS, only the file can be locked.
             with suppress(OSError):
                 self._lock(stack, self._path.parent, os.O_RDONLY, is_reader)
             flags = os.O_RDONLY if is_reader else os.O_RDWR | os.O_CREAT
             fd = self._lock(stack, self._path, flags, is_reader)
             self._held, self._locked = stack.pop_all(), self._path.parent.stat()
         if not is_reader:
-            with suppress(OSError):  # it only tells others who has the lock
+            # The process id only serves the error message of other processes.
+            with suppress(OSError):
                 os.ftruncate(fd, 0)
                 os.pwrite(fd, str(os.getpid()).encode(), 0)
 

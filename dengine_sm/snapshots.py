@@ -62,7 +62,7 @@ _METADATA = "SNAPSHOT"
 _CHUNK_BYTES = 1 << 20
 _MAX_SEARCHED_FILES = 12
 _LEAST_OPEN_FILES = 16
-"""For a system that tells no limit."""
+"""The fewest files that `send_files` may keep open, also if the system reports no limit."""
 _FINISHED = re.compile(r"[0-9]{20}-[0-9]{20}")
 _UNFINISHED = re.compile(
     rf"({_FINISHED.pattern}|taken|fetched|restored|recovered|old|converted|state|trial)\.new"
@@ -83,7 +83,10 @@ def checksum_of(directory: Path) -> bytes:
 
 
 def _is_file_name(name: str) -> bool:
-    """Tell whether a name stays in its directory, and is text that the checksum can encode."""
+    """Tell whether a snapshot may have a file of this name.
+
+    The name must not lead out of the directory, and must be text that the checksum can encode.
+    """
     is_inside = name not in ("", "..") and name == Path(name).name
     return is_inside and not re.search(r"[\0\ud800-\udfff]", name)
 
@@ -101,7 +104,7 @@ def _written_files(directory: Path) -> list[Path]:
 
 def refuse_reserved_names(directory: Path) -> None:
     """Raise `SnapshotError` if the metadata would overwrite a file that the machine has written."""
-    name = f"{_METADATA}.tmp"  # `write_file` uses it
+    name = f"{_METADATA}.tmp"  # `write_file` writes the metadata under this name first
     if not os.path.lexists(directory / name):
         try:
             sessions_in(directory)  # a machine may have copied the metadata of an earlier snapshot
@@ -114,7 +117,7 @@ def refuse_reserved_names(directory: Path) -> None:
 
 
 def digest_of(path: Path, copy: IO[bytes] | None = None) -> tuple[str, int, bytes]:
-    """Return a file's item for `combined_checksum`, and write what was hashed into `copy`."""
+    """Return a file's name, size and SHA-256; also write its content into `copy`, if given."""
     digest = hashlib.sha256()
     with open(path, "rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
@@ -125,14 +128,18 @@ def digest_of(path: Path, copy: IO[bytes] | None = None) -> tuple[str, int, byte
 
 
 def _covered_names(directory: Path, checksum: bytes) -> set[str] | None:
-    """Return the names of the files that have a checksum together; None if none have.
+    """Find the files in a directory whose combined checksum is `checksum`, and return their names.
+
+    The result is None if no set of files matches.
 
     A snapshot has no list of its files, so only the checksum tells them from files added later.
     """
     paths = [path for path in directory.iterdir() if path.name != _METADATA and path.is_file()]
     files = []
     for path in paths:
-        with suppress(PermissionError):  # another user's; if it is ours, nothing matches
+        # An unreadable file is taken for another user's. If it belongs to the snapshot, no set of
+        # files matches.
+        with suppress(PermissionError):
             if _is_file_name(path.name):
                 files.append(digest_of(path))
     # Names such as `.DS_Store` are the likeliest to be added, but a machine may use them too.
@@ -152,7 +159,7 @@ def _subsets(files: list[tuple[str, int, bytes]]) -> Iterator[Iterable[tuple[str
 
 
 def _own_files(directory: Path) -> list[Path]:
-    """Return the files of a snapshot, without those that others may have added."""
+    """Return the files of a snapshot, without any that other programs have added to its folder."""
     paths = sorted(directory.iterdir())
     if len(paths) > 2 or any(is_clutter(path.name) for path in paths):
         with suppress(SnapshotError, StorageError):
@@ -167,7 +174,9 @@ def combined_checksum(files: Iterable[tuple[str, int, bytes]]) -> bytes:
 
 
 _SYNC_BYTES = 4 << 20
-"""More at once would keep the syncs of the log waiting."""
+"""How many bytes of a snapshot are written between two syncs. A larger sync would delay the syncs
+of the commit log.
+"""
 
 
 async def write_blocks(
@@ -201,12 +210,13 @@ async def write_blocks(
         writing.exception()
         raise
     finally:
-        if writing.done() and not begun.is_set():  # no thread starts while the process exits
+        # The thread has not run if the process is exiting, so `release` is called here instead.
+        if writing.done() and not begun.is_set():
             release()
 
 
 def write_block_stream(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> bytes:
-    """Write blocks in this thread, and return the checksum of the file."""
+    """Write a snapshot of one file in the calling thread, and return the snapshot's checksum."""
     digest, size, synced = hashlib.sha256(), 0, 0
     with storage_errors(path, "write the snapshot"), open(path, "xb") as file:
         for data in blocks:
@@ -232,36 +242,36 @@ def read_blocks(path: Path) -> Iterator[bytes]:
 
 @attrs.frozen
 class PublishedSnapshot:
-    """A snapshot in a store."""
+    """A finished snapshot in a `SnapshotStore`."""
 
     metadata: SnapshotMetadata
     directory: Path
     size_bytes: int
 
     def files(self) -> list[Path]:
-        """Return its files, without those that others may have added."""
+        """Return the snapshot's files, without any that other programs have added."""
         return _own_files(self.directory)
 
     def verify(self) -> None:
-        """Read everything and compare it with the checksum.
+        """Read all files of the snapshot, and compare them with its checksum.
 
         Raises:
-            SnapshotError: it is damaged.
+            SnapshotError: the snapshot is damaged.
         """
         try:
             with storage_errors(self.directory, "read the snapshot"):
                 if _covered_names(self.directory, self.metadata.checksum) is not None:
                     return
-                checksum_of(self.directory)  # names a file that cannot be read
+                checksum_of(self.directory)  # raises an error that names any unreadable file
         except StorageError as exc:
             raise SnapshotError(str(exc), path=self.directory) from exc
         raise _mismatch(self.directory)
 
     def copy_to(self, directory: Path) -> None:
-        """Copy its files into an empty directory, and verify them in the same pass.
+        """Copy the snapshot's files into an empty directory, and verify them in the same pass.
 
         Raises:
-            SnapshotError: it is damaged.
+            SnapshotError: the snapshot is damaged.
             OSError: the disk refused.
         """
         files = []
@@ -274,7 +284,10 @@ class PublishedSnapshot:
 
 @attrs.frozen
 class _Staged(PublishedSnapshot):
-    """A snapshot before its publication, when the checksum has to cover every file."""
+    """A written snapshot that is being tested before it is published.
+
+    Its checksum has to cover every file in its directory; no added file is ignored.
+    """
 
     stamp: Stamp | None
 
@@ -291,7 +304,8 @@ def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> s
     try:
         refuse_reserved_names(directory)
     except SnapshotError as exc:
-        # With a session table, 0.7.0 overwrote it, and a machine that never reads it worked.
+        # If the node had a session table, release 0.7.0 overwrote a machine's own file named
+        # SNAPSHOT. A machine that never reads that file worked, so it gets only a warning.
         if not sessions or exc.path != directory / _METADATA:
             raise
         logger.warning("%s. Until then, the node overwrites that file", exc)
@@ -316,7 +330,9 @@ class SnapshotStore:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._verified: tuple[bytes, Stamp | None] | None = None
-        """The checksum and stamp of the snapshot that was verified last, for its publication."""
+        """The checksum and the file stamp of the snapshot that was verified last. While the stamp
+        is unchanged, `publish` and `keep` need not read that snapshot again.
+        """
 
     def open(self) -> None:
         """Create the directory, and delete what a crash left unfinished."""
@@ -333,7 +349,8 @@ class SnapshotStore:
         """Return an empty directory for a snapshot to be written into."""
         path = self.directory / f"{name}.new"
         with storage_errors(path, "create"):
-            if self.directory.parent.is_dir():  # it may have been deleted to make room
+            # The store's directory may have been deleted to make room.
+            if self.directory.parent.is_dir():
                 make_directory(self.directory)
             remove_directory(path)
             path.mkdir()
@@ -343,7 +360,7 @@ class SnapshotStore:
         """Put a written snapshot into an empty scratch store, for a trial that verifies it.
 
         Raises:
-            SnapshotError: it has something else than regular files.
+            SnapshotError: the directory has something else than regular files.
             StorageError: the disk refused.
         """
         with storage_errors(directory, "publish the snapshot"):
@@ -356,7 +373,7 @@ class SnapshotStore:
         return _Staged(found.metadata, target, found.size_bytes, stamp)
 
     def note_verified(self, staged: _Staged) -> None:
-        """Spare `publish` and `keep` the reading of a snapshot, unless it changes."""
+        """Note that a snapshot is verified, so `publish` and `keep` reread it only if changed."""
         self._verified = staged.metadata.checksum, staged.stamp
 
     def _is_verified(self, directory: Path, metadata: SnapshotMetadata) -> bool:
@@ -390,7 +407,7 @@ class SnapshotStore:
         return describe(target)
 
     def paths(self) -> list[Path]:
-        """Return the directories of finished snapshots, sound or not; stray files are left out."""
+        """Return the directories of finished snapshots, damaged or not, and no stray files."""
         return self._named(_FINISHED)
 
     def list(self) -> list[PublishedSnapshot]:
@@ -402,19 +419,23 @@ class SnapshotStore:
             try:
                 found.append(describe(path))
             except (SnapshotError, StorageError) as exc:
-                if path.exists():  # otherwise its node has just deleted it
+                if path.exists():  # otherwise the node has just deleted this snapshot
                     logger.warning("this snapshot is not used: %s", exc)
         return sorted(found, key=lambda one: one.metadata.last_included, reverse=True)
 
     def keep(self, count: int, also: PublishedSnapshot | None = None) -> int:
-        """Delete what is older than the newest snapshots, and than `also`; only sound ones count.
+        """Keep the newest `count` undamaged snapshots, and delete the older snapshots.
+
+        If `also` is older than those, only the snapshots before `also` are deleted.
 
         Returns:
-            The index that the oldest one kept ends with; 0 if there are fewer.
+            The last log index of the oldest snapshot that is kept. If there are fewer than `count`
+            undamaged snapshots, nothing is deleted and the result is 0.
         """
         for snapshot in self.list():
             try:
-                # The last one is always read, because the log is purged up to it.
+                # The oldest snapshot that is kept is always read, because the log is purged up to
+                # it.
                 if count == 1 or not self._is_verified(snapshot.directory, snapshot.metadata):
                     snapshot.verify()
                 count -= 1
@@ -433,7 +454,7 @@ class SnapshotStore:
         return snapshot.metadata.last_included.index
 
     def remove(self, path: Path) -> None:
-        """Delete a snapshot; a crash leaves the whole one or nothing that looks like one."""
+        """Delete a snapshot atomically, so that a crash never leaves a partial snapshot."""
         if path.exists() and not is_elsewhere(path):
             if foreign := {*path.iterdir()} - {*_own_files(path)}:
                 make_directory(kept := _kept_path(path))
@@ -447,7 +468,7 @@ class SnapshotStore:
 
 
 def _kept_path(snapshot: Path) -> Path:
-    """Return an unused path for what others have put into a snapshot, or in its place."""
+    """Return an unused path to which foreign files in a snapshot, or a link to it, are moved."""
     return snapshot.with_name(f"kept-from-{snapshot.name}-{os.urandom(4).hex()}")
 
 
@@ -465,7 +486,7 @@ def describe(directory: Path) -> PublishedSnapshot:
 
 
 def sessions_in(directory: Path) -> bytes:
-    """Return the session table of a snapshot; nothing if it has none.
+    """Return the session table of a snapshot, or empty bytes if it has none.
 
     Raises:
         SnapshotError, StorageError: the metadata is not readable.
@@ -488,7 +509,10 @@ def _content_of(data: bytes, path: Path) -> tuple[SnapshotMetadata, bytes]:
 
 
 def unknown_version(path: Path, content: bytes) -> str:
-    """Describe a STATE or SNAPSHOT file; from version 2 on, the version is its first field."""
+    """Return the error message for a STATE or SNAPSHOT file of an unknown format version.
+
+    From version 2 on, the version is the first field of such a file.
+    """
     found = "an unknown format"
     with suppress(ValueError):
         match decode(content):
@@ -502,7 +526,7 @@ def unknown_version(path: Path, content: bytes) -> str:
 
 
 class ByteStream(Protocol):
-    """Where archives are read."""
+    """A source of bytes from which a snapshot's archive is read, such as a file."""
 
     def read(self, size: int, /) -> bytes:
         """Return at most `size` bytes; none at the end."""
@@ -520,7 +544,8 @@ def read_exactly(stream: ByteStream, size: int) -> bytes:
 def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[bytes]:
     """Yield a snapshot as a tar archive, also if it is deleted meanwhile.
 
-    Only a snapshot with more files than half of the process's limit of open files has to stay.
+    The files are opened in advance, up to half of the process's limit of open files. A snapshot
+    with more files than that must not be deleted while it is sent.
 
     Raises:
         SnapshotError: a `checksum` is given, and the files that were sent do not have it.
@@ -547,7 +572,10 @@ def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[by
 
 
 def _opened_ahead(paths: list[Path]) -> Generator[IO[bytes]]:
-    """Yield open files, each until the next is asked for; open the later ones in advance."""
+    """Yield each path as an open file, which is closed when the caller asks for the next.
+
+    Later files are opened in advance, so that they stay readable if they are deleted meanwhile.
+    """
     unopened, most = iter(paths), max(os.sysconf("SC_OPEN_MAX") // 2, _LEAST_OPEN_FILES)
     files: deque[IO[bytes]] = deque()
     try:
@@ -562,7 +590,7 @@ def _opened_ahead(paths: list[Path]) -> Generator[IO[bytes]]:
 
 
 def receive_files(stream: ByteStream, directory: Path) -> None:
-    """Write what `send_files` yielded into an empty directory; trust nothing.
+    """Unpack an archive of `send_files` into an empty directory, treating it as untrusted.
 
     Raises:
         SnapshotError: the stream ends early, or has something else than plain files.
@@ -576,7 +604,7 @@ def verify_archive(stream: ByteStream) -> SnapshotMetadata:
     """Read an archive of `send_files`, and compare it with its checksum.
 
     Raises:
-        SnapshotError: it is damaged, or something else.
+        SnapshotError: the archive is damaged, or is not a snapshot.
     """
     files, metadata = [], None
     for name, content in _read_archive(stream):
@@ -596,7 +624,10 @@ def verify_archive(stream: ByteStream) -> SnapshotMetadata:
 
 
 def _read_archive(stream: ByteStream) -> Iterator[tuple[str, Iterator[bytes]]]:
-    """Yield names and contents; each content must be read before the next name."""
+    """Yield the name and the content of each file in a tar stream.
+
+    The stream cannot seek, so the caller must read each content before it asks for the next file.
+    """
     with (
         _archive_errors(),
         tarfile.open(fileobj=cast("IO[bytes]", stream), mode="r|", bufsize=_CHUNK_BYTES) as tar,

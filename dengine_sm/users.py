@@ -1,4 +1,4 @@
-"""Who may use a server, and what: one value, which the state machine keeps on all nodes.
+"""The users of a server and their roles: one value, which the state machine keeps on all nodes.
 
 Users have roles, roles have permissions, and calls need rights. These are etcd's users: its clients
 and `dengine-sm user` change the same ones.
@@ -39,11 +39,13 @@ UNUSABLE_PASSWORD = f"{'0' * 32}:{'0' * 64}"
 ROOT = "root"
 """The role that allows everything; it need not be added."""
 READ, WRITE, READ_WRITE, CALL = range(4)
-"""What a permission allows: the first three with etcd's numbers, and operations of a `Machine`."""
+"""The kinds of permission. The first three have etcd's numbers, and `CALL` allows the operations of
+a `Machine`.
+"""
 
 
 class Permission(NamedTuple):
-    """Allows something for a range, given as in `Range`."""
+    """Allows one kind of access to a range of keys; `key` and `end` are as in `Range`."""
 
     kind: int
     key: bytes
@@ -51,18 +53,20 @@ class Permission(NamedTuple):
 
 
 class Right(NamedTuple):
-    """What a call needs, for a range."""
+    """An access that a call needs, such as reading a range of keys."""
 
     kind: str
-    """`read`, `write` or `call`; `session`: any permission to write or call; `user` or `role`: to
-    be that user, or to have that role; `root`: that role."""
+    """The kind of access. `read`, `write` and `call` need that permission for the range. `session`
+    needs any permission to write or call. With `user` or `role`, the caller has to be the user, or
+    have the role, that `key` names. `root` needs the role `root`.
+    """
     key: bytes = b""
     end: bytes = b""
     lease: int = 0
-    """If there is one, its keys are meant."""
+    """The id of a lease, or 0. With a lease, the access is needed for the keys of that lease."""
 
     def __str__(self) -> str:
-        """Return the right as messages have it."""
+        """Return the right as error messages show it."""
         if self.kind in (ROOT, "session"):
             return self.kind
         end = b"the end" if self.end == b"\0" else self.end
@@ -76,14 +80,14 @@ class User:
 
     name: str
     roles: tuple[str, ...] = ()
-    """In order."""
+    """The names of the user's roles, sorted."""
     password: str = ""
-    """Its salt and hash; empty if the user has no password."""
+    """The salt and the hash of the password; empty if the user has no password."""
     tokens: tuple[str, ...] = ()
-    """Hashes; the newest comes first."""
+    """The hashes of the user's tokens, the newest first."""
 
     def without_role(self, name: str) -> User:
-        """Return the user without a role."""
+        """Return a copy of this user without the named role."""
         return attrs.evolve(self, roles=tuple(role for role in self.roles if role != name))
 
 
@@ -96,7 +100,7 @@ class Users:
     users: Mapping[str, User] = attrs.field(factory=dict)
     roles: Mapping[str, tuple[Permission, ...]] = attrs.field(factory=dict)
     revision: int = 0
-    """Counts the changes."""
+    """The number of changes to the users and roles so far."""
 
     @classmethod
     def from_command(cls, data: bytes) -> Users:
@@ -118,36 +122,38 @@ class Users:
         return cls(is_enabled, users, permissions, command.revision)
 
     def to_command(self) -> bytes:
-        """Return the `SetUsers` that puts these in the place of those they were made of."""
+        """Return the encoded `SetUsers` that stores these users and roles as the next revision."""
         users = [[*attrs.astuple(user)] for user in self.users.values()]
         packed = encode([self.is_enabled, users, [[*role] for role in self.roles.items()]])
         return encode_command(SetUsers(self.revision + 1, packed))
 
     def login(self, user: User) -> Login:
-        """Return a user with the permissions of the roles."""
+        """Return a `Login` for a user, with the permissions of all of that user's roles."""
         return Login(user, tuple(one for role in user.roles for one in self.roles.get(role, ())))
 
     def with_user(self, user: User) -> Users:
-        """Return these with a user added or replaced."""
+        """Return a copy in which a user is added or replaced."""
         return attrs.evolve(self, users=dict(sorted({**self.users, user.name: user}.items())))
 
     def without_user(self, name: str) -> Users:
-        """Return these without a user."""
+        """Return a copy without the named user."""
         users = {one: user for one, user in self.users.items() if one != name}
         return attrs.evolve(self, users=users)
 
     def with_role(self, name: str, permissions: Iterable[Permission]) -> Users:
-        """Return these with a role added or replaced."""
+        """Return a copy in which a role is added or replaced."""
         sorted_permissions = tuple(sorted(permissions, key=lambda one: one.key))
         return attrs.evolve(
             self, roles=dict(sorted({**self.roles, name: sorted_permissions}.items()))
         )
 
     def with_named_roles(self, names: Iterable[str]) -> Users:
-        """Return these with roles of such names, which say what new ones allow.
+        """Return a copy that has a role for each name.
+
+        A new role gets the permission that its name spells out, such as `read:PREFIX`.
 
         Raises:
-            ValueError: a name says nothing.
+            ValueError: the name of a new role does not spell out a permission.
         """
         users = self
         for name in names:
@@ -156,7 +162,7 @@ class Users:
         return users
 
     def without_role(self, name: str) -> Users:
-        """Return these without a role; it is taken from all users, too."""
+        """Return a copy without the named role, which is also taken from all users."""
         users = {one: user.without_role(name) for one, user in self.users.items()}
         roles = {one: permissions for one, permissions in self.roles.items() if one != name}
         return attrs.evolve(self, users=users, roles=roles)
@@ -169,7 +175,8 @@ async def change_users(
 
     Args:
         propose: commits a command, on any node.
-        change: returns other users, or the same ones; called again if others changed them first.
+        change: is given the present users, and returns the wanted ones. It is called again if
+            another client has changed the users first.
 
     Raises:
         UnsupportedError: the state machine keeps no users.
@@ -209,11 +216,13 @@ class Login:
     user: User
     permissions: tuple[Permission, ...]
     token: str = attrs.field(default="", eq=False, repr=False)
-    """Of the password, if that was checked here: valid on all nodes until the password changes."""
+    """The token that is derived from the password, if this login has checked a password. It is
+    valid on all nodes until the password changes.
+    """
 
     @functools.cached_property
     def _granted(self) -> Mapping[str, list[tuple[bytes, bytes | None]]]:
-        """Ranges by kind, in order, each up to a key; None: to the end."""
+        """The granted key ranges for each kind of right, sorted; an end of None is unbounded."""
         granted = {
             "user": [_span(self.user.name.encode())],
             "role": [_span(role.encode()) for role in sorted(self.user.roles)],
@@ -240,12 +249,15 @@ class Login:
 
 
 def _span(key: bytes, end: bytes = b"") -> tuple[bytes, bytes | None]:
-    """Return a range as it is compared; it has its first key at least."""
+    """Return a key range as its first key and its exclusive end, which is None if unbounded.
+
+    The range includes at least `key`, even if `end` is empty or smaller.
+    """
     return key, None if end == b"\0" else max(end, key + b"\0")
 
 
 def rights_for(operation: Operation | Compare | CompareAndSwap) -> Iterable[Right]:
-    """Return what an operation needs; a transaction needs it for all that it may do."""
+    """Return the rights that an operation needs; a transaction needs those of all its parts."""
     match operation:
         case Transaction(compares, success, failure):
             parts = (*compares, *success, *failure)
@@ -258,7 +270,9 @@ def rights_for(operation: Operation | Compare | CompareAndSwap) -> Iterable[Righ
     kinds = ("write", "read") if operation.returns_previous else ("write",)
     rights = [Right(kind, operation.key, end) for kind in kinds]
     if isinstance(operation, Put) and operation.lease:
-        # Otherwise the owner of the lease could no longer revoke it.
+        # Attaching a key needs the right to write the lease's other keys. Otherwise anyone could
+        # attach a key that the owner of the lease may not write, and the owner could no longer
+        # revoke the lease.
         rights.append(Right("write", lease=operation.lease))
     return rights
 
@@ -267,20 +281,21 @@ def rights_for(operation: Operation | Compare | CompareAndSwap) -> Iterable[Righ
 
 
 def token_of_password(password: str, salt: bytes) -> str:
-    """Return a token that only this password gives; takes a quarter of a second."""
+    """Derive a token from a password with scrypt, which takes about a quarter of a second."""
     return hashlib.scrypt(password.encode(), salt=salt, n=1 << 14, r=8, p=5, dklen=32).hex()
 
 
 def hash_password(password: str) -> str:
-    """Return what is kept of a password: a salt, and the hash of its token."""
+    """Return the stored form of a password: a salt, and the hash of the password's token."""
     salt = secrets.token_bytes(16)
     return f"{salt.hex()}:{hash_token(token_of_password(password, salt))}"
 
 
 def check_password(password: str, stored: str) -> str | None:
-    """Return the token of a password, or None if it is not the one of which that is kept."""
+    """Return the token of a password, or None if the password does not match the stored form."""
     salt, _, hashed = stored.partition(":")
-    # As given first: a stored password may itself end with a line break.
+    # The password is tried as given first, because a stored password may itself end with a line
+    # break.
     for form in dict.fromkeys((password, inputs.one_line(password))):
         token = token_of_password(form, bytes.fromhex(salt))
         if hmac.compare_digest(hash_token(token), hashed):
@@ -289,11 +304,11 @@ def check_password(password: str, stored: str) -> str | None:
 
 
 def hash_token(token: str) -> str:
-    """Return what is kept of a token. Nobody can guess one, so a fast hash will do."""
+    """Return the stored form of a token. Nobody can guess a token, so a fast hash will do."""
     return digest(f"Bearer {token}")
 
 
-@functools.lru_cache(256)  # every call has one
+@functools.lru_cache(256)  # every call to the server has this header
 def digest(authorization: str) -> str:
     """Return the hash of a header `authorization`."""
     return hashlib.sha256(authorization.encode()).hexdigest()
