@@ -1,1 +1,1 @@
-"""What every layer uses and no user does: codec, clock, platform, input, deprecation."""
+"""Private helpers that every tier uses: codec, clock, platform, input and deprecation."""

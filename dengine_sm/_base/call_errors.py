@@ -1,4 +1,4 @@
-"""The errors of calls that cannot succeed, which a client needs without the application code."""
+"""The errors of calls that cannot succeed. A client needs them without `application/`."""
 
 from __future__ import annotations
 
@@ -10,15 +10,21 @@ E = TypeVar("E", bound=DEngineError)
 
 
 class InvalidCallError(ClientError, TypeError):
-    """A server has refused a call, for which a node in this process raises `TypeError`."""
+    """A server has refused a call as invalid.
+
+    It is also a `TypeError`, because a node in the caller's own process raises that for such a
+    call.
+    """
 
 
 REFUSED_BY_VALIDATORS = "(the validators of an argument run again)"
-"""Ends the status message of such a refusal. gRPC has no code for it, so it is part of the wire."""
+"""The end of the status message when a validator of an argument has refused a call. gRPC has no
+code for that, so clients look for this text, and it is part of the protocol.
+"""
 
 
 def as_wrong_call(error: ClientError) -> ClientError:
-    """Return a server's refusal of a call as a `TypeError` too; any other error as it is."""
+    """Turn an `INVALID_ARGUMENT` error into an `InvalidCallError`; return any other unchanged."""
     if error.code != "INVALID_ARGUMENT" or isinstance(error, TypeError):
         return error
     wrong = InvalidCallError(str(error), code=error.code, outcome_known=error.outcome_known)
@@ -26,11 +32,11 @@ def as_wrong_call(error: ClientError) -> ClientError:
 
 
 def is_lasting(error: object) -> bool:
-    """Tell whether any exception says that waiting cannot help."""
+    """Tell whether an error has `is_lasting` set, which means that a retry cannot help."""
     return isinstance(error, DEngineError) and error.is_lasting
 
 
 def lasting_like(cause: object, error: E) -> E:
-    """Return an error that stands for another one, and is lasting if that is."""
+    """Copy `is_lasting` from `cause` to the error that replaces it, and return that error."""
     error.is_lasting = is_lasting(cause)
     return error

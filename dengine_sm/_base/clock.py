@@ -1,7 +1,8 @@
 """Time for log entries: wall time for people, elapsed time for everything that expires.
 
-Wall clocks jump; a log must not. Elapsed time follows the machine's boot clock, and stands still
-while no node runs, so that setting the wall clock neither expires a key early nor keeps one.
+Wall clocks jump, but the time of a log must not. Elapsed time follows the host's boot clock, and
+stands still while no node runs. So setting the wall clock neither expires a key early nor keeps a
+key for too long.
 """
 
 from __future__ import annotations
@@ -15,9 +16,11 @@ from typing import Protocol
 from dengine_sm._base.platform import boot_time_ns
 
 PRESENT = ContextVar("present", default=(0, 0))
-"""During a query, what `LogClock.present` gave when it began."""
+"""The wall-clock time and the log's elapsed time, in milliseconds, when the running query began."""
 JUMP_MS = 60_000
-"""A wall clock that moves by more has jumped; less is taken for skew or a correction of drift."""
+"""A change of the wall clock by more than this counts as a jump. A smaller change is taken for skew
+or a correction of drift.
+"""
 _STANDS_STILL = (
     "the wall clock is %s behind the time of an earlier entry: a clock was ahead, or this one is "
     "wrong. That time never decreases, so entry.time_ms stands still until this clock reaches it. "
@@ -41,7 +44,7 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The wall clock and the boot clock of this host."""
 
     def wall_ms(self) -> int:
         """Return the wall-clock time."""
@@ -84,24 +87,24 @@ class ManualClock:
 
 
 class LogClock:
-    """The times of one log: never behind what any entry has, and running on from there."""
+    """Gives the times for the new entries of a log, which are never before an earlier entry's."""
 
     def __init__(self, source: Clock) -> None:
         self._source = source
         self._wall_ms = 0
         self._has_warned = False
-        """Whether the present standstill of the entries' time has been logged."""
+        """Whether a warning has been logged since the wall clock last fell behind the entries."""
         self._elapsed_at_boot_ms = -source.boot_ms()
         self._wall_at_boot_ms = source.wall_ms() - source.boot_ms()
 
     def observe(self, time_ms: int, elapsed_ms: int) -> None:
-        """Note the times of an entry: later ones are at or past them."""
+        """Note the times of an entry, so that no later entry gets earlier times."""
         self._wall_ms = max(self._wall_ms, time_ms)
         if elapsed_ms > self.elapsed_ms():
             self._elapsed_at_boot_ms = elapsed_ms - self._source.boot_ms()
 
     def set_back(self, elapsed_ms: int) -> None:
-        """Take over the time of a log that is behind this clock."""
+        """Set the elapsed time back to that of the log, if this clock has run ahead of the log."""
         self._elapsed_at_boot_ms = elapsed_ms - self._source.boot_ms()
 
     def elapsed_ms(self) -> int:
@@ -109,7 +112,7 @@ class LogClock:
         return self._elapsed_at_boot_ms + self._source.boot_ms()
 
     def present(self) -> tuple[int, int]:
-        """Return what the wall clock shows, and the elapsed time; report a jump ahead."""
+        """Return the wall-clock time and the elapsed time; warn if the wall clock jumped ahead."""
         wall_ms, boot_ms = self._source.wall_ms(), self._source.boot_ms()
         before_ms, self._wall_at_boot_ms = self._wall_at_boot_ms, wall_ms - boot_ms
         if (ahead_ms := self._wall_at_boot_ms - before_ms) > JUMP_MS:

@@ -22,14 +22,14 @@ decode_prefix = cbor2.loads
 
 
 def decode_pair(data: bytes) -> tuple[Any, Any]:
-    """Decode the first two items of bytes that were verified before; None for a missing second."""
+    """Decode the first two items of verified bytes; the second is None if there is only one."""
     stream = io.BytesIO(data)
     first = cbor2.load(stream)
     return first, cbor2.load(stream) if stream.tell() < len(data) else None
 
 
 def split_first(data: bytes) -> tuple[Any, bytes]:
-    """Do what `decode_any` does, and also return the bytes after the item."""
+    """Decode the first item of untrusted bytes, and return it with the bytes that follow it."""
     stream = io.BytesIO(data)
     try:
         return cbor2.load(stream), data[stream.tell() :]
@@ -41,7 +41,7 @@ def decode_any(data: bytes) -> Any:
     """Decode the first item of bytes that anybody may have written.
 
     Raises:
-        ValueError: they are no CBOR.
+        ValueError: the bytes are not valid CBOR.
     """
     try:
         return cbor2.loads(data)

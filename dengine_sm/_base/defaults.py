@@ -1,7 +1,8 @@
 """Default values that can be told from an equal value that the user has given.
 
-Each is a plain value, and its identity is the mark. That survives `attrs.evolve` and
-`attrs.asdict`. In a pickle or a copy of a section, the mark is a class, as in release 0.5.0.
+Each default is a plain value that is recognized by its identity, which survives `attrs.evolve` and
+`attrs.asdict`. A pickle or a copy of a section loses identities. There, a marker class such as
+`DefaultText` stands for the default, as in release 0.5.0.
 """
 
 from __future__ import annotations
@@ -13,35 +14,40 @@ import attrs
 
 T = TypeVar("T")
 
-# These are computed, because Python may share a literal with an equal one of the user.
+# These values are computed, because Python may use one object for a literal here and an equal
+# literal in the user's code.
 NODE_NAME = b"node-1".decode()
 BACKEND = b"file".decode()
 DATA_DIR = Path("dengine-data")
 NO_AGE = float("0")
 
 ONE_LIMIT = float("0")
-"""The age of 0 in a `[history]` of which exactly one limit was given.
+"""The `max_age_s` of a `[history]` section in which exactly one limit was given, and the age is 0.
 
-Python has only one integer 0, so the age carries the mark of `max_bytes` too.
+Python has only one integer 0, so the identity of `max_bytes` cannot tell whether it was given. The
+identity of the age records that instead.
 """
 
 
 class DefaultText(str):
-    """A default string in a pickle."""
+    """In a pickled configuration, marks a string setting that was left at its default."""
 
     __slots__ = ()
 
 
 class DefaultInt(int):
-    """A default integer in a pickle."""
+    """In a pickled configuration, marks an integer setting that was left at its default."""
 
 
 class DefaultFloat(float):
-    """A default float in a pickle."""
+    """In a pickled configuration, marks a float setting that was left at its default."""
 
 
 class DefaultPath(PosixPath):
-    """The default path in a pickle; in one of 0.5.0, also a path that derives from it."""
+    """In a pickled configuration, marks a `data_dir` that was left at its default.
+
+    In a pickle of release 0.5.0, a path that was derived from the default has this class too.
+    """
 
     __slots__ = ()
 
@@ -60,7 +66,7 @@ def is_given(value: object) -> bool:
 
 
 def marked(value: object) -> object:
-    """Return what stands for a value in a pickle."""
+    """Return the form of a setting for a pickle: a marker object for a default, else the value."""
     return _MARKED.get(id(value), value)
 
 
@@ -73,9 +79,11 @@ def _plain(value: object) -> object:
 
 
 def keeps_defaults(cls: type[T]) -> type[T]:
-    """Let the pickles of an attrs class keep the marks, and lack the fields that it has gained.
+    """Make the pickles of an attrs class remember which settings were left at their defaults.
 
-    Put this decorator above that of attrs, whose own method would leave such a field unset.
+    An old pickle may also lack fields that were added later, which then get their defaults.
+
+    Put this decorator above that of attrs, whose `__setstate__` would leave a missing field unset.
     """
 
     def get_state(self: Any) -> dict[str, object]:

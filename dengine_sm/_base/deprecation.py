@@ -22,13 +22,17 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 GUIDE = "docs/compatibility.md"
 
 ATTACHMENTS: dict[str, Callable[[Any], None]] = {}
-"""What gives a module its old API, by the module's name; `_compat` fills it."""
+"""The function that attaches a module's deprecated API, by module name; `_compat` fills this."""
 ADAPTERS: dict[str, str] = {}
-"""Where the reader of an old format is, by the name of its protocol; `_compat` fills it."""
+"""The import path of the reader of each old stored format, by the name of the reader's protocol;
+`_compat` fills this.
+"""
 
 
 def loaded(module: str) -> None:
-    """Give its old API to a module that `import dengine_sm` leaves out; call it at the end.
+    """Attach the deprecated API of earlier releases to a module that has just been imported.
+
+    A module that `import dengine_sm` does not load calls this in its last line.
 
     An import hook could not do this: pytest's own hook takes over modules of its plugins.
     """
@@ -37,14 +41,14 @@ def loaded(module: str) -> None:
 
 
 def adapter(protocol: Callable[..., T]) -> T:
-    """Return what reads the format of an earlier release, importing it on first use."""
+    """Import and return the reader of an earlier release's format that implements `protocol`."""
     return cast("T", pkgutil.resolve_name(ADAPTERS[protocol.__name__]))
 
 
 def warn(what: str, advice: str) -> None:
     """Warn that `what` is deprecated, at the nearest caller outside this package."""
     frame, level = sys._getframe(), 1
-    inner = ("dengine_sm", "contextlib")  # the latter calls our context managers
+    inner = ("dengine_sm", "contextlib")  # contextlib calls this package's context managers
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in inner:
         frame, level = frame.f_back, level + 1
     warnings.warn(f"{what} is deprecated; {advice}", DeprecationWarning, stacklevel=level)
@@ -61,10 +65,10 @@ def old_names(
     *,
     removed: Mapping[str, str] | None = None,
 ) -> None:
-    """Give a module its old names.
+    """Make a module answer for names that it had in earlier releases.
 
     Args:
-        module: its `__name__`.
+        module: the module's `__name__`.
         deprecated: the target and the advice for each name that still works.
         removed: the advice for each name that raises `ImportError`. `from x import y` would
             discard the message of an `AttributeError`.
@@ -92,7 +96,10 @@ def old_names(
 
 
 class _OldMember:
-    """Has no `__set__`, so that subclasses and instances stay free to use the name."""
+    """A descriptor for a deprecated or removed member of a class, which warns or raises on access.
+
+    It has no `__set__`, so that subclasses and instances stay free to use the name.
+    """
 
     def __init__(self, what: str, target: Any, advice: str) -> None:
         self._what, self._target, self._advice = what, target, advice
@@ -116,7 +123,7 @@ def old_members(
     *,
     removed: Mapping[str, str] | None = None,
 ) -> None:
-    """Give a class its old members, as `old_names` does for a module.
+    """Make a class answer for members that it had in earlier releases, with a warning.
 
     A target is the name of a current member, a function or property, or `"module:name"` of one.
     A removed member raises `AttributeError`.
@@ -135,7 +142,7 @@ def old_parameters(
     """Make a function accept old keywords.
 
     Args:
-        renamed: the new name of each old one.
+        renamed: the new name of each old keyword.
         dropped: the old default and the advice for each keyword that is not passed on.
         convert: gets the dropped keywords of a call, if any, and may change the other keywords.
     """
@@ -177,7 +184,7 @@ def old_parameters(
 def old_arguments(
     cls: Any, translate: Callable[[tuple[Any, ...], dict[str, Any]], Arguments]
 ) -> None:
-    """Pass a constructor's arguments through `translate`, where their positions have changed."""
+    """Wrap the constructor of a class, so that `translate` can convert or refuse old arguments."""
     init = cls.__init__
 
     @functools.wraps(init)

@@ -11,23 +11,29 @@ from typing import TypeAlias
 Stamp: TypeAlias = frozenset[tuple[object, ...]]
 
 _COARSEST_NS = 2 * 10**9
-"""The resolution of the file times of FAT."""
+"""The coarsest resolution of modification times on any file system, which is that of FAT."""
 
 
 def new_stamp(paths: list[Path]) -> Stamp | None:
-    """Return what `stamp_of` returns until a file changes; None if a change could go unseen."""
+    """Return a stamp of files, which `stamp_of` returns again for as long as no file changes.
+
+    This sets the modification times back. The result is None if a change could go unnoticed.
+    """
     with suppress(OSError):
         for path in paths:
-            if (found := path.lstat()).st_nlink != 1:  # such as a database that is still mapped
+            # A file with another hard link may be written unnoticed, as a database that is still
+            # mapped into memory is.
+            if (found := path.lstat()).st_nlink != 1:
                 return None
-            # Otherwise a write in the same tick of the clock would leave the times as they are.
+            # The time is set back, because a write in the same tick of the clock would not change
+            # it.
             os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns - _COARSEST_NS))
         return stamp_of(paths)
     return None
 
 
 def stamp_of(paths: Iterable[Path]) -> Stamp:
-    """Return the names, identities, sizes and times of files; moving their folder changes none."""
+    """Return the names, inodes, sizes and times of files, which a move of their folder keeps."""
     found = ((path.name, path.lstat()) for path in paths)
     return frozenset(
         (name, one.st_ino, one.st_size, one.st_mtime_ns, one.st_ctime_ns) for name, one in found

@@ -16,10 +16,10 @@ from weakref import WeakSet
 
 
 class Descriptor(Protocol):
-    """A socket or the like."""
+    """An object that owns a file descriptor, such as a socket or a file."""
 
     def fileno(self) -> int:
-        """Return its number; -1 after it was closed."""
+        """Return the number of the descriptor, or -1 after it was closed."""
         ...
 
 
@@ -35,7 +35,9 @@ class _Uninherited:
     def __init__(self) -> None:
         self.descriptors: WeakSet[Descriptor] = WeakSet()
         self.lock = threading.RLock()
-        """Keeps a fork from coming between opening a descriptor and noting it."""
+        """Held during a fork, and from opening a descriptor until it is in `descriptors`. A child
+        would otherwise inherit a descriptor that it does not know about.
+        """
         os.register_at_fork(
             before=lambda: self.lock.acquire(),
             after_in_parent=lambda: self.lock.release(),
@@ -47,7 +49,8 @@ class _Uninherited:
         numbers = [number for one in self.descriptors if (number := one.fileno()) >= 0]
         self.descriptors.clear()
         if numbers:
-            # Replaced, not closed: their objects would later close whatever has the number then.
+            # The descriptors are redirected to /dev/null and not closed. Their Python objects close
+            # these numbers later, by when another file could have got one of them.
             null = os.open(os.devnull, os.O_RDONLY)
             for number in numbers:
                 with suppress(OSError):

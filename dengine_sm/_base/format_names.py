@@ -27,11 +27,11 @@ _MACHINE, _CUSTOM = "machine ", "custom machine: "
 
 
 class MachineKind(Enum):
-    """What a state machine is."""
+    """The kind of a state machine: the key-value store, a `Machine`, or a custom state machine."""
 
     KEY_VALUE = "key-value"
     APPLICATION = "application"
-    """A `Machine`, which logs effects."""
+    """A `Machine` class, whose log holds the effects of its commands."""
     CUSTOM = "custom"
 
 
@@ -74,7 +74,7 @@ def without_version(format: str) -> str:
 
 
 def newest_built_in(format: str) -> str | None:
-    """Return the version of a built-in format that this release writes; None for any other."""
+    """Return the version of a built-in format that this release writes; None if it is custom."""
     if (data_name := data_name_in(format)) is not None:
         return application_format(data_name)
     return (
@@ -83,9 +83,10 @@ def newest_built_in(format: str) -> str | None:
 
 
 def rename_advice(stored: str, own: str) -> str:
-    """Return a sentence for a class that has met the data of another one of its kind.
+    """Return advice on renamed classes, for the error when data has another machine's format.
 
-    There is none between kinds, and for a custom format that is cut off before its version.
+    The advice is empty if the two formats belong to different kinds of machine, or if the stored
+    custom format is cut off before its version.
     """
     if (data_name := data_name_in(stored)) is not None and data_name_in(own) is not None:
         return f". A class that was renamed needs data_name={data_name!r}"
@@ -99,12 +100,12 @@ def rename_advice(stored: str, own: str) -> str:
 
 
 def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
-    """Refuse another version of a machine's format, unless the machine reads it.
+    """Refuse data in another version of the machine's own format, unless it is in `readable`.
 
-    A user's own machine may also drop an older version: the node then replays the log.
+    An older version of a custom machine is accepted even so, because the node then replays the log.
     """
     own = readable[0]
-    if own.startswith(_CUSTOM):  # 0.5.0 stored it without the prefix
+    if own.startswith(_CUSTOM):  # release 0.5.0 stored such a format without the prefix
         name = as_custom(name)
     if (
         name in readable

@@ -11,7 +11,10 @@ from contextlib import contextmanager
 from types import FrameType
 
 _locks: dict[int, threading.Lock] = {}
-"""Keeps one watchdog from resuming the collector under another; a forked child needs its own."""
+"""The lock of `current_frames` by process id, since a forked child needs a new lock.
+
+It keeps one thread from enabling the garbage collector while another still inspects frames.
+"""
 
 
 @contextmanager

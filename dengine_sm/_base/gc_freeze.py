@@ -14,8 +14,8 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 def untracked(value: T) -> T:
     """Take immutable values, or a dict of them, out of garbage collection, as CPython does itself.
 
-    They cannot be part of a cycle, which is all that it looks for. With a million records in the
-    state, each full collection would pause the program for 0.1 to 0.5 s.
+    Such values cannot be part of a reference cycle, and the collector looks only for cycles. With a
+    million records in the state, each full collection would pause the program for 0.1 to 0.5 s.
     """
     if gc.is_tracked(value):
         _untrack(value)

@@ -20,7 +20,10 @@ T = TypeVar("T")
 
 
 class _Tracer:
-    """Gives each greenlet its own running loop and task, and that loop's hooks for generators."""
+    """A trace function that swaps asyncio's per-thread state at each switch between greenlets.
+
+    That state is the running loop, the current task, and the hooks for async generators.
+    """
 
     def __init__(self, earlier: Any) -> None:
         self._earlier = earlier
@@ -43,13 +46,13 @@ class _Tracer:
 
 
 def is_patched() -> bool:
-    """Tell whether threads are greenlets."""
+    """Tell whether gevent has patched `threading`, so that threads are greenlets."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def separate_loops() -> None:
-    """Prepare this thread for loops in greenlets; without gevent's patches, do nothing."""
+    """Let each greenlet of this thread run its own event loop; without gevent, do nothing."""
     if is_patched():
         greenlet = sys.modules["greenlet"]
         if not isinstance(earlier := greenlet.gettrace(), _Tracer):
@@ -67,7 +70,7 @@ def beside_the_hub(function: Callable[P, T]) -> Callable[P, T]:
         def outcome() -> T | _Raised:
             try:
                 return function(*args, **kwargs)
-            except Exception as exc:  # gevent would print it
+            except Exception as exc:  # gevent would print an exception that ends a call in its pool
                 return _Raised(exc)
 
         pid = os.getpid()
@@ -86,9 +89,13 @@ class _Raised:
 
 
 def stay_in(pid: int) -> None:
-    """Never return in a forked child, where a copy of a node would write into the parent's log.
+    """Return at once in the process `pid`, and block forever in a forked child.
 
-    Raising would be no better: `finally` blocks remove the parent's sockets.
+    Under gevent, a node's greenlets live on in a child, where they would write into the parent's
+    log.
+
+    Raising an exception would be no better, since `finally` blocks would remove the parent's
+    sockets.
     """
     while os.getpid() != pid:
         time.sleep(3600)

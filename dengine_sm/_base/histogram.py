@@ -1,15 +1,15 @@
-"""Durations in buckets: cheap enough for every append, and what Prometheus calls a histogram."""
+"""Counts durations in the buckets of a Prometheus histogram, cheaply enough for every append."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 
 BOUNDS_S = tuple(2.0**n / 1000 for n in range(-4, 14))
-"""Upper bounds of the buckets, from 62.5 µs to 8 s; the last bucket has what takes longer."""
+"""The upper bounds of the buckets, from 62.5 µs to 8 s. One more bucket counts longer durations."""
 
 
 class Durations:
-    """How often something took how long."""
+    """A histogram of durations: a count for each bucket of `BOUNDS_S`, and the total time."""
 
     __slots__ = ("counts", "sum_s")
 
@@ -18,6 +18,6 @@ class Durations:
         self.sum_s = 0.0
 
     def add(self, duration_s: float, count: int = 1) -> None:
-        """Count what took so long, `count` times."""
+        """Record `count` events that each took `duration_s`."""
         self.counts[bisect_left(BOUNDS_S, duration_s)] += count
         self.sum_s += duration_s * count

@@ -44,7 +44,7 @@ _NUMBER = r"(?:[0-9][0-9_]*\.?[0-9]*|\.[0-9]+)"
 _UNITS_MS = {"ms|msecs?|milliseconds?": 1, "s|secs?|seconds?": 1000, "m|mins?|minutes?": 60_000}
 _UNITS_MS |= {"h|hrs?|hours?": 3_600_000, "d|days?": 86_400_000, "w|wks?|weeks?": 604_800_000}
 _PART = re.compile(rf"({_NUMBER}) *(?:({')|('.join(_UNITS_MS)}))(?![a-z]),? *(?:and )?")
-"""A number and its unit; the number of the unit's group tells which unit it is."""
+"""Matches a number and its unit. The index of the group that matched tells which unit it is."""
 _SPELLINGS = {
     r"^an? ": "1 ",
     r"(?<=[0-9]),(?=[0-9]{1,2}(?![0-9]))": ".",
@@ -80,14 +80,20 @@ def one_line(text: str) -> str:
 
 
 def unquote(text: str) -> str:
-    """Also remove surrounding spaces and quotes, which some environment files pass on."""
+    """Remove a byte-order mark, a line end, and surrounding spaces and quotes from a value.
+
+    Some readers of environment files leave these in the value.
+    """
     text = one_line(text).strip()
     is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "\"'"
     return text[1:-1] if is_quoted else text
 
 
 def token(text: str) -> str:
-    """Clean a token; a blank one stays, because an empty one disables authentication."""
+    """Remove quotes and spaces around a token, unless nothing would be left of it.
+
+    An empty token would disable authentication.
+    """
     return text and (unquote(text).strip() or text)
 
 
@@ -122,9 +128,11 @@ def duration(
         text: what was typed.
         unit: `s` or `ms`, in which a plain number counts. With None, a plain number is refused,
             and the result is in seconds.
-        is_wait: it is a timeout or the like. Nobody waits for months, so `5M` is five minutes.
-        is_retention: `5M` is five months, because the longer reading deletes nothing too early.
-            Elsewhere it is five minutes. Both come with a warning.
+        is_wait: the duration is a timeout or the like. Nobody waits for months, so `5M` is five
+            minutes.
+        is_retention: the duration says how long data is kept. `5M` is then five months, because the
+            longer reading deletes nothing too early. With neither flag, `5M` is five minutes. Both
+            readings come with a warning.
     """
     clean = " ".join(unquote(text).split()) if len(text) < 200 else ""
     sign, clean = -1 if clean.startswith("-") else 1, re.sub("^[-+]", "", clean)
@@ -152,8 +160,8 @@ def duration(
 def path(text: str) -> str:
     """Unquote a path, and expand `~` and `$NAME` in it.
 
-    A path that has data under its literal name stays: earlier releases created such directories,
-    and a node must not start empty elsewhere.
+    A path that has data under its literal name is not expanded. Earlier releases created such
+    directories, and a node must not start empty elsewhere.
     """
     if "\0" in text:
         raise ValueError(f"expected a path, observed {text!r:.80}")
@@ -196,7 +204,7 @@ def scheme(text: str) -> str:
 
 
 def address(text: str) -> str:
-    """Return `HOST:PORT` of that or of a URL."""
+    """Return the `HOST:PORT` in an address or a URL; raise ValueError for any other text."""
     found = _URL.fullmatch(unquote(text))
     if not found or int(found[2]) > 65535 or not _is_host(found[1]):
         shown = re.sub(r"[^/]*@", "...@", text)  # without a password
@@ -224,7 +232,10 @@ def decode(data: bytes) -> str:
 
 
 def lines(stream: BinaryIO) -> Iterable[bytes]:
-    """Return the lines of a seekable stream for `decode`, which can so refuse a single line."""
+    """Return the lines of a seekable stream in UTF-8, also if it is in UTF-16 or UTF-32.
+
+    The caller passes each line to `decode`, so that an invalid byte makes only its own line fail.
+    """
     encoding = json.detect_encoding(stream.read(4))
     stream.seek(0)
     return stream if encoding.startswith("utf-8") else _transcoded(stream, encoding)

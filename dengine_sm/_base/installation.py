@@ -1,4 +1,4 @@
-"""What is installed, and install commands for messages.
+"""Finds the installed plugins, and builds the install commands that messages suggest.
 
 The project is on no package index, where anyone could publish under its names. A command
 therefore names the clone, wheel or git URL that the installer recorded (PEP 610).
@@ -33,8 +33,9 @@ def bundled_plugins() -> tuple[str, ...]:
 def installed_entry_points(group: str) -> EntryPoints:
     """Return the entry points of a group; read them again only if an installation has changed.
 
-    Reading parses a file of every installed distribution, and building a node asks four times.
-    The built-in backends and log are always among them, and have no distribution.
+    The result is cached, because reading parses a file of every installed distribution, and
+    building a node asks four times. It always includes entry points for the built-in backends and
+    log, which have no distribution.
     """
     return _entry_points(group, (*map(id, sys.meta_path), *_file_versions()))
 
@@ -42,7 +43,7 @@ def installed_entry_points(group: str) -> EntryPoints:
 @lru_cache(maxsize=1)
 def _entry_points(group: str, _cache_key: object) -> EntryPoints:
     points = [EntryPoint(name, "dengine_sm.builtin", group) for name in _BUILT_IN]
-    seen = {"dengine_sm"}  # its own entry points are those of the built-ins
+    seen = {"dengine_sm"}  # the core's own entry points are the built-in ones above
     for distribution, own in _by_precedence(group):
         if (name := _name_and_version(distribution)[0]) in seen:
             continue
@@ -56,10 +57,10 @@ def _entry_points(group: str, _cache_key: object) -> EntryPoints:
 
 
 def _by_precedence(group: str) -> list[tuple[Distribution, EntryPoints]]:
-    """Return the distributions that have entry points in a group, with those.
+    """Return each distribution that has entry points in a group, together with those points.
 
-    Of two copies, Python imports the first on `sys.path`. In one directory, the files are those of
-    the newer version.
+    If a distribution is installed twice, the copy that Python imports comes first. That is the
+    first copy on `sys.path`, or within one directory the newer version, whose files are there.
     """
     found = [
         (one, (entry_points_of(one) or EntryPoints()).select(group=group))
@@ -102,7 +103,10 @@ def _name_and_version(distribution: Distribution) -> tuple[str, str]:
 
 @lru_cache(maxsize=32)  # each access parses the metadata, with the whole README
 def distribution_label(distribution: Distribution) -> str:
-    """Return the name and version for a message; if the metadata is damaged, its directory."""
+    """Return a distribution's name and version for a message.
+
+    If the metadata is damaged, they are taken from the name of the metadata's directory.
+    """
     with suppress(*_UNREADABLE):
         if {"Name", "Version"} <= {*(fields := distribution.metadata)}:
             return f"{fields['Name']} {fields['Version']}"
@@ -110,10 +114,13 @@ def distribution_label(distribution: Distribution) -> str:
 
 
 def _file_versions() -> Iterator[tuple[str, int, int]]:
-    """Yield what changes when a distribution on `sys.path` is added, removed or edited."""
+    """Yield the path, modification time and size of the files that show an installation.
+
+    The result changes when a distribution on `sys.path` is added, removed or edited.
+    """
     for entry in sys.path:
         paths = []
-        with suppress(OSError):  # an archive, or missing
+        with suppress(OSError):  # the entry is an archive, or does not exist
             paths.append(root := os.path.abspath(entry))
             names = (name for name in os.listdir(root) if name.endswith("-info"))
             paths += (f"{root}/{name}/entry_points.txt" for name in names)
@@ -124,14 +131,14 @@ def _file_versions() -> Iterator[tuple[str, int, int]]:
 
 
 def install_command(*, plugin: str = "", extra: str = "") -> str:
-    """Return a shell command that installs more from where dengine-sm came from.
+    """Return a pip command that installs a plugin or an extra from the source of dengine-sm.
 
     Args:
         plugin: one of `bundled_plugins()`, or `legacy`.
         extra: an extra of that plugin, or else of dengine-sm.
     """
     extras = f"[{extra}]" if extra else ""
-    # A plugin comes with the core, or pip might look for the core on an index.
+    # The command for a plugin also names the core, or pip might look for the core on an index.
     wanted = {_CORE: "", f"{_CORE}-{plugin}": extras} if plugin else {_CORE: extras}
     origin = _origin()
     arguments = [word for one in wanted.items() for word in _arguments(origin, *one)]

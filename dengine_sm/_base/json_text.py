@@ -1,4 +1,4 @@
-"""JSON as text: limits on the numbers that come in, and none on those that go out."""
+"""Parses JSON with limits on the size of numbers, and writes JSON with numbers of any size."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from typing import Any, NoReturn
 import attrs
 
 _MOST_EXPONENT = 400
-"""Every float fits."""
+"""The largest decimal exponent of a number in a caller's JSON. Every float is within this limit."""
 _SHORT_BITS = 2000
 
 
 class LimitError(TypeError):
-    """A number exceeds the limits."""
+    """A number in a caller's JSON is too large, or is not finite."""
 
 
 @attrs.frozen
 class Limits:
-    """What a caller may send. Arithmetic on a larger number would block the node."""
+    """The largest number that a caller may send. Arithmetic on a huge one would block the node."""
 
     digits: int
 
     def check(self, number: str) -> str:
-        """Return the text of a number, or raise `LimitError`."""
+        """Return the text of a number unchanged, or raise `LimitError` if it exceeds the limits."""
         digits, _, exponent = number.strip().lower().partition("e")
-        if "n" in digits:  # of NaN and Infinity
+        if "n" in digits:  # only NaN and Infinity have this letter
             raise LimitError(f"expected a finite number, observed {number:.20}")
         is_long = len(digits.lstrip("+-").replace(".", "")) > self.digits
         if is_long or Decimal(exponent or 0).copy_abs() > _MOST_EXPONENT:
@@ -41,11 +41,11 @@ class Limits:
 
 HTTP = Limits(400)
 SHELL = Limits(4300)
-"""As many digits as Python reads."""
+"""The limits for the command line: as many digits as Python's `int` parses by default."""
 
 
 def loads(text: str, limits: Limits | None) -> Any:
-    """Decode JSON, with fractions as `Decimal`; raise ValueError if it is none."""
+    """Decode JSON, with fractions as `Decimal`; raise ValueError if the text is not JSON."""
     if limits is None:
         return json.loads(text, parse_float=Decimal, parse_constant=Decimal)
     return json.loads(
@@ -84,7 +84,7 @@ def _escaped(found: re.Match[str]) -> str:
 
 
 def _decimal(number: int) -> Decimal:
-    """Convert by halves; `Decimal(number)` takes quadratic time."""
+    """Convert an integer to `Decimal` in halves, since `Decimal(number)` takes quadratic time."""
     if number.bit_length() <= _SHORT_BITS:
         return Decimal(number)
     exact, bits = Context(prec=MAX_PREC, Emax=MAX_EMAX), number.bit_length() // 2

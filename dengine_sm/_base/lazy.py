@@ -14,7 +14,7 @@ def import_on_use(package: str, *sources: str) -> None:
     The package imports the same names under `TYPE_CHECKING`, for type checkers and for the manual.
 
     Args:
-        package: its `__name__`.
+        package: the package's `__name__`.
         sources: the modules in `dengine_sm` that have the names of `__all__`, the cheapest first.
     """
     members = vars(sys.modules[package])

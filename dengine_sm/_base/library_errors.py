@@ -11,15 +11,17 @@ from dengine_sm._base.signals import _is_from_handler
 
 _EXITS = (KeyboardInterrupt, SystemExit, GeneratorExit, CancelledError, BaseExceptionGroup)
 _SCHEDULERS = {"dengine_sm", "greenlet", "gevent", "eventlet", "trio", "_pytest"}
-"""What these packages derive from `BaseException` ends a task, a timeout or a test."""
+"""The packages whose subclasses of `BaseException` are no errors, but end a task, a timeout or a
+test.
+"""
 
 
 class LibraryError(Exception):
-    """Takes the place of its cause, an error that derives only from `BaseException`."""
+    """Wraps an error that derives only from `BaseException`, so `except Exception` catches it."""
 
 
 def is_error(raised: BaseException) -> bool:
-    """Tell an error from an exit, a cancellation or an interruption, which have to pass."""
+    """Tell whether an exception is an error, and not an exit, a cancellation or an interruption."""
     if isinstance(raised, Exception):
         return True
     packages = {str(one.__module__).partition(".")[0] for one in type(raised).__mro__}
@@ -27,18 +29,23 @@ def is_error(raised: BaseException) -> bool:
 
 
 def raise_catchable(raised: BaseException) -> NoReturn:
-    """Raise an exception again; an error as an `Exception`."""
+    """Raise an exception again; wrap an error that is no `Exception` in a `LibraryError`."""
     if isinstance(raised, Exception) or not is_error(raised):
         try:
             raise raised
         finally:
-            del raised  # a reference cycle would keep the views in the traceback open
+            # A reference cycle would keep the traceback alive, and with it any open views of a
+            # storage engine in its frames.
+            del raised
     raise LibraryError(f"{type(raised).__name__}: {raised}") from raised
 
 
 @contextmanager
 def catchable() -> Iterator[None]:
-    """Apply `raise_catchable` to a block; a `try` statement is faster."""
+    """Turn an error of the block that is no `Exception` into a `LibraryError`.
+
+    Where speed matters, call `raise_catchable` from a `try` statement instead.
+    """
     try:
         yield
     except BaseException as exc:

@@ -1,6 +1,7 @@
-"""The text of a location: its variables, and what must not become a new directory.
+"""Expands the variables in a path or a URL, and refuses texts that must not become directories.
 
-`_location.py` builds on this. The configuration needs this part before any plugin is loaded.
+`_locations/parsing.py` builds on this module. The configuration needs these functions before any
+plugin is loaded.
 """
 
 from __future__ import annotations
@@ -31,14 +32,16 @@ _ADDRESS_FORMS = {
     _LOST_SLASH: (rf"^[\w+.:=' ]{{2,}}:[/\\]|\b{_LOG}:/|/[a-z+]+:/+[^/]*:[^/]*@"),
     "a login": r"^([\w+]*//)?[^/\s]*:[^/]*@|:[^/]*@[^/]+:[0-9]+/",
 }
-"""Texts that were meant as the address of a database, and may hold its password."""
+"""Patterns for texts that were meant as the address of a database, and may hold its password."""
 _DIRECTORY_FORMS = _ADDRESS_FORMS | {
     "a key=value pair": r"^(dbname|hostaddr)=|^host=/|^(host|service)=[^/]*$",
     "HOST:PORT": rf"^([^/]*@)?{_HOST_AND_PORT}(/|$)",
     "a variable that was not expanded": r"^(?!\.{0,2}/).*(\$[({]|\{\{)|^%\w+%$",
     "a malformed URL": rf"^({_LOG}|https?|grpc|tcp)//|^{_LOG}:",
 }
-"""Also those that are too likely a mistake for a data directory, but may name another file."""
+"""Patterns for texts that are refused as a new data directory. They are the addresses of databases,
+and other likely mistakes that are still allowed as the name of a file.
+"""
 
 _OF_A_NODE = ("log", "snapshots", "STATE", "STATES", "state_machine", "upgrade-in-progress")
 """A directory with one of these names may be a data directory, of any release, or its remains."""
@@ -60,14 +63,18 @@ def expanded(text: str) -> str:
 
 
 def _expanded_url(url: str) -> str:
-    """Expand `${NAME}` in the login and the host. A path so named may have data already."""
+    """Expand `${NAME}` in the login and the host of a URL.
+
+    The URL's path is not expanded, because there may already be data under its literal name.
+    """
 
     def value(found: re.Match[str]) -> str:
         if not (text := os.environ.get(found[1])):
             return found[0]
-        if not re.match("[^,?]*@", found.string[found.end() :]):  # in a host
+        if not re.match("[^,?]*@", found.string[found.end() :]):  # the variable is in the host
             return text
-        if not _needs_encoding(text := inputs.one_line(text)):  # a plugin may not decode it
+        # The value is encoded only if necessary, because a plugin might not decode it.
+        if not _needs_encoding(text := inputs.one_line(text)):
             return text
         # Before the login's colon, a variable may hold both the user and the password.
         is_password = ":" in found.string[: found.start()].rpartition(",")[2]
@@ -101,21 +108,26 @@ def is_url(text: str) -> bool:
 
 
 def is_address(text: str, *, was_path: bool = False) -> bool:
-    """Tell whether a text names servers, rather than a path; see `_location.parse`."""
+    """Tell whether a text names servers, rather than a path.
+
+    `parse` in `_locations/parsing.py` explains `was_path`.
+    """
     if was_path:
         return bool(re.fullmatch(_HOST_AND_PORT, text)) and not inputs.has_data(text)
     if text.partition(":")[0].lower() in _SERVER_SCHEMES and ":" in text:
         return "@" not in text or text.startswith("unix:")
     is_path = ":" not in text or text.startswith(_EXPLICIT_PATH)
-    plain = re.sub(rf"(?i)(?<=[, ])({'|'.join(_SERVER_SCHEMES)})://", "", text)  # in a list
+    # In a list of servers, the later ones may have a scheme.
+    plain = re.sub(rf"(?i)(?<=[, ])({'|'.join(_SERVER_SCHEMES)})://", "", text)
     return not (is_path or _form_of(plain, _ADDRESS_FORMS))
 
 
 def directory_path(text: str) -> Path:
-    """Return the path of an expanded text, unless a mistake would become a new directory.
+    """Return an expanded text as the path of a directory, unless the text looks like a mistake.
 
     Raises:
-        ConfigError: it is empty, or looks like the address of a database, and has no data.
+        ConfigError: the text is empty or looks like the address of a database, and there is no data
+            at that path.
     """
     if not text.strip():
         if not (has_own_log(Path(text)) or os.path.exists(Path(text, "log", "NODE"))):

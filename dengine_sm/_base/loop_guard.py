@@ -9,7 +9,9 @@ from typing import Any
 from dengine_sm.errors import DEngineError
 
 running_loop = asyncio._get_running_loop
-"""Returns None outside of an event loop, and so in a child that was forked inside of one."""
+"""Returns the running event loop, or None. It also returns None in a child process that was forked
+inside a loop.
+"""
 
 
 class WrongLoopError(DEngineError, RuntimeError):
@@ -17,7 +19,11 @@ class WrongLoopError(DEngineError, RuntimeError):
 
 
 def require_loop(loop: asyncio.AbstractEventLoop | None, owner: str = "node") -> None:
-    """Raise unless the caller runs in a loop, or between two runs of it; None allows all."""
+    """Raise `WrongLoopError` unless the caller runs in `loop`.
+
+    A caller outside of any event loop is allowed while `loop` is not running. If `loop` is None,
+    every caller is allowed.
+    """
     current = running_loop()
     if current is not loop and loop is not None and (current is not None or loop.is_running()):
         raise WrongLoopError(

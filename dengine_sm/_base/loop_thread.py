@@ -21,13 +21,15 @@ from dengine_sm.errors import ClientError
 T = TypeVar("T")
 
 _GRACE_S = 0.5
-"""A coroutine has so long after the timeout to say why; a command may also block its thread."""
+"""How long a caller waits beyond its timeout, so that the coroutine can raise its own, more precise
+error. The wait is limited, because a command may block the coroutine's thread.
+"""
 _CLEANUP_S = 2.0
-"""The coroutines of a user have so long to end after they were cancelled."""
+"""How long a user's coroutines get to end after they were cancelled."""
 
 
 class _BaseLoop(asyncio.SelectorEventLoop):
-    """Does without Python's thread pool, which refuses work once the main thread has ended."""
+    """An event loop with its own thread pool, since Python's refuses work while a process exits."""
 
     def __init__(self, *, skips_polls: bool) -> None:
         super().__init__(new_selector(skips_polls=skips_polls))
@@ -51,18 +53,20 @@ class _UserLoop(_BaseLoop):
     def _serve(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self):
             while not self._ended.is_set():
-                with suppress(SystemExit, KeyboardInterrupt):  # asyncio lets these end a loop
+                # asyncio lets these exceptions of a coroutine end the loop, which has to keep
+                # running.
+                with suppress(SystemExit, KeyboardInterrupt):
                     self.run_until_complete(self._ended.wait())
         self.pool.close(wait=False)
 
     def end(self) -> None:
-        """Cancel the coroutines, and wait briefly; one that blocks is left to itself."""
+        """Cancel the loop's coroutines, and wait briefly; a blocked coroutine is left running."""
         self.call_soon_threadsafe(self._ended.set)
         self._runner.join(_CLEANUP_S)
 
 
 class _EventLoop(_BaseLoop):
-    """Runs the library's own coroutines."""
+    """The event loop for the library's own coroutines; a user's coroutines run in `user_loop`."""
 
     def __init__(self) -> None:
         super().__init__(skips_polls=True)
@@ -76,7 +80,11 @@ class _EventLoop(_BaseLoop):
 
 
 def loop_for_user() -> asyncio.AbstractEventLoop:
-    """Return the running loop if it is the user's; otherwise another, which ends with it."""
+    """Return the event loop in which to run a user's coroutines, which may block.
+
+    That is the running loop if the user owns it. If the library owns the running loop, the result
+    is a second loop in a thread of its own, which ends when the library's loop closes.
+    """
     if not isinstance(loop := asyncio.get_running_loop(), _EventLoop):
         return loop
     loop.user_loop = loop.user_loop or _UserLoop()
@@ -94,12 +102,15 @@ def run_in_new_loop(work: Coroutine[Any, Any, T]) -> T:
 
 
 def is_own_thread() -> bool:
-    """Tell whether the caller runs in the event loop of any `LoopThread`."""
+    """Tell whether the caller runs in an event loop that the library has created for itself."""
     return isinstance(running_loop(), _EventLoop)
 
 
 class _Call(Generic[T]):
-    """A coroutine on its way. `start` and `cancel` run in the background thread."""
+    """A coroutine that a caller has handed to a `LoopThread`.
+
+    `start` and `cancel` run in the background thread, which calls `wake` when the coroutine ends.
+    """
 
     def __init__(self, work: Coroutine[Any, Any, T], wake: Callable[[], object]) -> None:
         self.work, self.wake = work, wake
@@ -115,7 +126,8 @@ class _Call(Generic[T]):
 
     def _end(self, task: asyncio.Task[T]) -> None:
         if not task.cancelled():
-            task.exception()  # or asyncio logs it, if the caller has left
+            # Retrieving the exception keeps asyncio from logging it if the caller has left.
+            task.exception()
         self.wake()
 
 
@@ -123,7 +135,7 @@ class LoopThread:
     """An event loop in a thread of its own. No coroutine sees its caller's context variables.
 
     Args:
-        closed: what a caller is told while the thread does not run.
+        closed: the error message for a call that is made while the thread does not run.
     """
 
     def __init__(self, closed: str) -> None:
@@ -131,15 +143,18 @@ class LoopThread:
         self._thread = threading.Thread(target=self._serve, name="dengine_sm client", daemon=True)
         self._is_open = False
         self._pid = 0
-        """The process in which the thread runs; 0 before its start and after its end."""
+        """The id of the process in which the thread runs; 0 before and after the thread runs."""
         self._lock = threading.RLock()
-        """Held to hand a call over: one that reaches the loop after its end is never answered.
+        """Held while a call is handed to the loop, and while the loop is marked as closed. A call
+        that reached the loop after its end would never be answered.
 
-        Reentrant, because the garbage collector may call `forget` at any point.
+        The lock is reentrant, because the garbage collector may call `forget` at any point.
         """
         self._inbox: list[Callable[[], object]] = []
         self._unsent: dict[object, list[Any]] = {}
-        """What event loops have for each other in their present turns."""
+        """The calls and answers that an event loop has gathered in its present iteration, to send
+        them to another loop together.
+        """
 
     def start(self) -> None:
         """Start the thread."""
@@ -156,7 +171,10 @@ class LoopThread:
         self._thread.join()
 
     def stop_after(self, work: Coroutine[Any, Any, None], wait_s: float | None) -> None:
-        """Run a coroutine, and then stop. Both go on after `wait_s`, and after Ctrl-C."""
+        """Run a coroutine, and then stop the thread; wait at most `wait_s` for both.
+
+        If the wait times out or is interrupted by Ctrl-C, both go on in the background.
+        """
         call = _Call(work, lambda: self._begin_stop(asyncio.sleep(0)))
         if self.call_soon(call.start):
             self._thread.join(wait_s)
@@ -170,7 +188,8 @@ class LoopThread:
 
     def is_alive(self) -> bool:
         """Return whether the thread runs; a child process has no copy of it after a fork."""
-        # Not `Thread.is_alive`: an exception from a signal handler makes that False for good.
+        # `Thread.is_alive` will not do, because an exception from a signal handler can make it
+        # return False for good.
         return self._pid == os.getpid()
 
     def _serve(self) -> None:
@@ -188,12 +207,15 @@ class LoopThread:
             self._loop.pool.close(wait=False)
 
     def call_soon(self, *functions: Callable[[], object]) -> bool:
-        """Call functions in the thread; return False if that has stopped."""
-        if self.is_alive():  # otherwise a fork may have copied the lock while it was held
+        """Have the background thread call functions; return False if the thread has stopped."""
+        # This check comes before the lock, which a forked child may have inherited while it was
+        # held.
+        if self.is_alive():
             with self._lock:
                 if self._is_open:
-                    # Calls that wait together wake the thread once. Waking comes first: after
-                    # Ctrl-C between the two steps, a filled inbox would never be emptied.
+                    # Calls that wait together wake the thread only once. The wake-up is scheduled
+                    # before the inbox is filled. In the other order, Ctrl-C between the two steps
+                    # would leave an inbox that is never emptied.
                     if not self._inbox:
                         self._loop.call_soon_threadsafe(self._empty_inbox, context=Context())
                     self._inbox += functions
@@ -218,7 +240,9 @@ class LoopThread:
         writes: bool = False,
         began_s: float | None = None,
     ) -> T:
-        """Block until a coroutine has run in the thread; the time counts from now or `began_s`.
+        """Run a coroutine in the background thread, and block until it has returned its result.
+
+        The timeout counts from `began_s` if that is given, and otherwise from now.
 
         Raises:
             ClientError: the thread does not run, was stopped meanwhile, or the time is over.
@@ -242,7 +266,7 @@ class LoopThread:
         writes: bool = False,
         began_s: float | None = None,
     ) -> T:
-        """Do the same without blocking the caller's event loop."""
+        """Run a coroutine in the background thread, and await its result in the caller's loop."""
         loop = asyncio.get_running_loop()
         in_time: asyncio.Future[bool] = loop.create_future()
         call = _Call(work, partial(self._after_turn, _answer, loop, in_time))
@@ -262,7 +286,10 @@ class LoopThread:
         return self._result(call)
 
     def _after_turn(self, send: Callable[..., None], callers: object, item: object) -> None:
-        """Gather the items of this turn, so that they wake the other thread once."""
+        """Queue an item, and pass all items of this iteration of the running loop to `send`.
+
+        Sending them together wakes the other thread only once.
+        """
         key = send, callers
         if key not in self._unsent:
             self._unsent[key] = []
@@ -284,18 +311,21 @@ class LoopThread:
 
 
 def limit_of(timeout_s: float, began_s: float | None = None) -> float:
-    """Return how long a caller waits from now, for a call that begins now or at `began_s`."""
+    """Return the seconds that a caller still waits for a call, including a short grace period.
+
+    The timeout counts from `began_s` if that is given, and otherwise from now.
+    """
     spent_s = 0.0 if began_s is None else time.monotonic() - began_s
     return max(0.0, timeout_s - spent_s) + _GRACE_S
 
 
 def _answer(callers: asyncio.AbstractEventLoop, futures: list[asyncio.Future[bool]]) -> None:
-    with suppress(RuntimeError):  # their event loop is closed
+    with suppress(RuntimeError):  # the callers' event loop is closed
         callers.call_soon_threadsafe(settle, futures, True)
 
 
 def too_late(timeout_s: float | None, writes: bool) -> ClientError:
-    """Return the error of a call whose time is over."""
+    """Return the error for a call that has timed out; the outcome of a write is unknown."""
     doubt = "; the command may or may not have run" if writes else ""
     text = f"no result within {timeout_s:g} s{doubt}"
     return ClientError(text, code="DEADLINE_EXCEEDED", outcome_known=not writes)

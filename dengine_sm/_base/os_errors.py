@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def reason_of(error: OSError, path: Path) -> str:
-    """Describe an error, with the files that it is about unless that is only `path`."""
+    """Return the text of an `OSError` with the files that it names, unless it names only `path`."""
     named = (error.filename, error.filename2)
     files = [os.fsdecode(one) for one in named if isinstance(one, str | bytes | os.PathLike)]
     if not error.strerror or files in ([], [str(path)]):

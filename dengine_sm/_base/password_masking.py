@@ -32,7 +32,9 @@ _CREDENTIALS = (
     r"(?i)(?:(?<=password=)|(?<=passwd=)|(?<=secret=)|(?<=token=)|(?<=key=)).+",
     r"(?i)(?<=password =).+",
 )
-"""In URLs with and without a scheme, and in their parameters. Greedy, as users forget to escape."""
+"""Patterns for the credentials in URLs with and without a scheme, and in their parameters. The
+patterns are greedy, because users forget to escape special characters.
+"""
 
 
 def masked(value: Any, cls: Any = None) -> Any:
@@ -58,13 +60,13 @@ def _field_of(cls: Any, name: str) -> Any:
 
 
 def _type_of(cls: Any, name: str) -> Any:
-    """Return the attrs class in a field's type, such as that of a list's items."""
+    """Return the attrs class in the type of the field `name`, such as `X` in `list[X]`, or None."""
     field = _field_of(cls, name)
     types = [field.type] if field else []
     if types and isinstance(types[0], str):
         with suppress(NameError, TypeError):
             types = [typing.get_type_hints(cls)[name]]
-    for one in types:  # which grows meanwhile
+    for one in types:  # the loop appends to this list
         if isinstance(one, type) and attrs.has(one):
             return one
         if (typing.get_origin(one) or one) not in (dict, Mapping):
@@ -80,7 +82,7 @@ def _is_secret(cls: Any, name: str, value: Any) -> bool:
 
 
 def secrets_in(value: Any, cls: Any, is_secret: bool = False) -> Iterator[tuple[str, str]]:
-    """Yield the texts that a message must not have, each with its replacement."""
+    """Yield each form in which a message could quote a value's secrets, and its replacement."""
     if isinstance(value, Mapping | list | tuple) and cls:
         yield observed_text(value), observed_text(masked(value, cls))
     if isinstance(value, Mapping):
@@ -96,7 +98,7 @@ def secrets_in(value: Any, cls: Any, is_secret: bool = False) -> Iterator[tuple[
             yield repr(value), repr(shown)
             for part in () if is_secret else inputs.items(value):
                 yield part, masked(part)
-        if len(str(value)) > 3:  # a shorter one is a part of many words
+        if len(str(value)) > 3:  # replacing a shorter text would damage many other words
             yield str(value), shown
 
 
@@ -111,7 +113,7 @@ _URL_SECRETS = r"://(?:[^:@/]*:)?(.+)@|(?i:password|passwd|secret|token|key)=([^
 
 
 def shown_location(text: str) -> str:
-    """Return a path, a URL or addresses for a message; of one with a secret, only the start."""
+    """Return a path, a URL or addresses for a message; if it may have a secret, only its scheme."""
     if inputs.scheme(text) and not re.search("[@?=]|%40", text):
         return text
     if found := re.match(r"[\w+.:-]+://", text):
@@ -139,8 +141,9 @@ _WORDS = (
 _USER_INFO = (
     r'(:\\?/\\?/)(?:([^\s/:?#["]*:)(?!\d+\\?[/?#])(?:(?!:\\?/\\?/|",)\S)*|[^\s/:?#"]+)(?=@)'
 )
-"""A URL's password, or a user without one, which may be a token. Users forget to escape `@` and
-`/`, so a password ends at the last `@`; only digits before a path are a port.
+"""Matches the password in a URL, or a user name without a password, which may be a token. Users
+forget to escape `@` and `/`, so a password ends at the last `@`. Only digits before a path count as
+a port.
 """
 _ESCAPED_USER_INFO = r"(?i)(%3A%2F%2F)(?:(?!%2F)[^\s&])+(?=%40)"
 _PARAMETER = (
@@ -148,8 +151,8 @@ _PARAMETER = (
     r"""(?:'[^']*'|[^\s&"]+)"""
 )
 _AFTER_WORD = rf'(?is)({_WORDS}"\s*:\s*"(?=.))(?:[^"\\]|\\.)*|({_WORDS}).+'
-"""A JSON string with a secret's name. In any other syntax nothing tells where a secret ends, so
-all that follows its name matches.
+"""Matches the value of a JSON member whose name suggests a secret. In any other syntax, nothing
+tells where a secret ends, so all that follows such a name matches.
 """
 
 
@@ -172,7 +175,7 @@ def masked_command(text: str) -> str:
 
 
 def masked_error(text: str, typed_urls: Iterable[str]) -> str:
-    """Return a command's error without passwords; it may quote the URLs on the command line."""
+    """Mask the passwords in an error of the command line, which may quote the typed URLs."""
     # The typed URLs come first, because no pattern finds the end of a password with a space.
     for url in typed_urls:
         if "@" in url or masked_urls(url) != url:

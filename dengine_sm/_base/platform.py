@@ -35,12 +35,13 @@ DESCRIPTORS = "/proc/self/fd"
 
 def sync(fd: int) -> None:
     """Make a file or directory durable, with its metadata."""
-    if _IS_MACOS:  # its fsync leaves the data in the drive's cache
+    if _IS_MACOS:  # fsync on macOS leaves the data in the drive's cache
         try:
             fcntl.fcntl(fd, _F_FULLFSYNC)
             return
         except OSError as exc:
-            # Network file systems lack it. After an I/O error, a second sync could falsely succeed.
+            # Network file systems lack F_FULLFSYNC, so they fall back to fsync. Any other error is
+            # raised, because a second sync after an I/O error could falsely succeed.
             if exc.errno not in _UNSUPPORTED:
                 raise
     os.fsync(fd)
@@ -60,13 +61,16 @@ def lock(fd: int, *, is_shared: bool) -> None:
     """Lock a file until it is closed.
 
     Raises:
-        BlockingIOError: it is locked already.
+        BlockingIOError: the file is locked already.
     """
     fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
 def unlock(fd: int) -> None:
-    """Give a lock back, also if a process that is being started has a copy of the descriptor."""
+    """Release a file lock explicitly.
+
+    Closing the file would not do, if a child process that is starting has a copy of the descriptor.
+    """
     with suppress(OSError):
         fcntl.flock(fd, fcntl.LOCK_UN)
 
@@ -107,7 +111,7 @@ def open_paths() -> dict[int, str]:
     """Return the real paths that this process has open, by descriptor."""
     paths = {}
     for fd in map(int, os.listdir(DESCRIPTORS if IS_LINUX else "/dev/fd")):
-        with suppress(OSError):  # closed by now, or not a file
+        with suppress(OSError):  # the descriptor is closed by now, or is not a file
             paths[fd] = _path_of(fd)
     return paths
 
@@ -147,6 +151,6 @@ def _libc() -> ctypes.CDLL:
 
 
 def is_daemonic() -> bool:
-    """Tell whether this process ends without a clean stop, as a worker of a `Pool` does."""
+    """Tell whether this is a daemonic process of `multiprocessing`, which gets no clean stop."""
     module = sys.modules.get("multiprocessing")
     return module is not None and bool(module.current_process().daemon)

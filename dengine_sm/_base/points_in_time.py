@@ -36,7 +36,9 @@ _CLOCK = re.compile(
     r"(?::?(?P<minute>\d\d)(?::?(?P<second>\d\d(?:[.,]\d+)?))?)? ?(?:(?P<half>[AP])\.?M\.?)? ?"
     r"(?:(?P<utc>Z|UTC|GMT)?(?:(?P<sign>[+-])(?P<hours>\d\d|\d(?!\d))(?P<rest>:?[0-5]\d[:.\d]*)?)?)"
 )
-"""`fromisoformat` alone would take `14.05` for a fraction, and `14-05` for an offset."""
+"""Matches a time of day with an optional offset from UTC. `fromisoformat` alone would take `14.05`
+for a fraction, and `14-05` for an offset.
+"""
 _DATETIME = re.compile(
     rf"(?P<day>YESTERDAY|TODAY|TOMORROW|{_ISO_DATE}|\w+[-/., ]+\w+[-/., ]+\d+|(?=\d+(?::| ?[AP])))"
     r"(?:(?:^|,? (?:AT )?|_|(?=T))(?P<clock>T?\d.*))?"
@@ -48,12 +50,15 @@ _ZONE = re.compile(
 
 @attrs.frozen
 class Moment:
-    """The state after the entry at a position, or after the last one up to a time."""
+    """A point in a log's history, given by either a log index or a time.
+
+    It means the state after the entry at that index, or after the last entry up to that time.
+    """
 
     index: int | None = None
     time_ms: int | None = None
     zone: tzinfo | None = attrs.field(default=None, eq=False)
-    """For showing times; None is the local one."""
+    """The time zone in which times are shown; None is the local zone."""
 
     def __str__(self) -> str:
         return f"position {self.index}" if self.time_ms is None else shown(self.time_ms, self.zone)
@@ -66,10 +71,10 @@ def shown(time_ms: int, zone: tzinfo | None = None) -> str:
 
 
 def moment(given: At) -> Moment:
-    """Return what a position, a datetime or a text means; a time without a zone is local.
+    """Return the `Moment` for a log index, a datetime or a text; a time without a zone is local.
 
     Raises:
-        ValueError: it is none of these, or it has two meanings.
+        ValueError: the value names no point in time, or has two meanings.
     """
     if isinstance(given, datetime):
         return _of_time(given)
@@ -90,7 +95,7 @@ def moment(given: At) -> Moment:
 
 
 def date_of(text: str) -> date:
-    """Read a date with its year; raise ValueError if it is none, or may be two."""
+    """Parse a date with its year; raise ValueError if the text is no date, or is ambiguous."""
     if re.fullmatch(_ISO_DATE, text):  # `fromisoformat` alone would ignore two more digits
         return date.fromisoformat(text)
     words, readings = re.sub(r"[-/., ]+", " ", text.strip()), set()
@@ -105,7 +110,7 @@ def date_of(text: str) -> date:
 
 
 def time_of(text: str) -> time:
-    """Read a time of day, which may have an offset from UTC; raise ValueError if it is none."""
+    """Parse a time of day with an optional offset from UTC; raise ValueError for other text."""
     found = _CLOCK.fullmatch(text.strip().upper())
     if not found or (found["half"] and not 1 <= int(found["hour"]) <= 12):
         raise ValueError(f"expected a time such as 14:05 or 2:05 PM, observed {text!r:.80}")
@@ -116,7 +121,7 @@ def time_of(text: str) -> time:
 
 
 def datetime_of(given: str, *, is_here_and_now: bool = False) -> datetime:
-    """Read a date and a time; raise ValueError if it is none, or may be two.
+    """Parse a date and a time; raise ValueError if the text is malformed or ambiguous.
 
     Only with `is_here_and_now` may the result depend on this computer, as `yesterday` does.
     """
@@ -145,9 +150,11 @@ def datetime_of(given: str, *, is_here_and_now: bool = False) -> datetime:
 
 
 def readings_ms(local: datetime, zone: tzinfo | None) -> list[int]:
-    """Return the second of a local time by the offsets before and after a change of the clocks.
+    """Convert a local time to milliseconds since 1970 in two ways, without fractions of a second.
 
-    The two are equal if the time occurs once, ascend if it occurs twice, and descend if never.
+    The first result uses the offset from UTC before a change of the clocks, and the second the
+    offset after it. They are equal if the local time occurs once, ascend if it occurs twice, and
+    descend if the change skips it.
     """
     whole = local.replace(microsecond=0, tzinfo=zone)
     return [int(whole.replace(fold=fold).timestamp()) * 1000 for fold in (0, 1)]

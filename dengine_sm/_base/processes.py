@@ -1,4 +1,4 @@
-"""What processes hold and have started; the only importer of psutil."""
+"""Inspects the children and the resources of processes; the only importer of psutil."""
 
 from __future__ import annotations
 
@@ -12,21 +12,22 @@ from dengine_sm._base.platform import IS_LINUX
 class Descendants:
     """The processes that this one has started, directly or not.
 
-    Those seen once are remembered: on macOS an orphan leaves the process tree.
+    A descendant that was seen once is remembered, because on macOS an orphan leaves the process
+    tree.
     """
 
     def __init__(self) -> None:
         self._seen: set[psutil.Process] = set()
 
     def running(self) -> list[psutil.Process]:
-        """Return those that have not ended."""
+        """Return the descendant processes that have not ended."""
         self._seen.update(psutil.Process().children(recursive=True))
         return list(filter(_is_running, self._seen))
 
     def send_signal(self, number: int) -> None:
-        """Send a signal to each of them."""
+        """Send a signal to each descendant process that is still running."""
         for process in self.running():
-            with suppress(psutil.Error):  # it has ended, or is another user's
+            with suppress(psutil.Error):  # the process has ended, or is another user's
                 process.send_signal(number)
 
 
@@ -38,7 +39,7 @@ def _is_running(process: psutil.Process) -> bool:
 
 
 def held_resources() -> dict[str, int]:
-    """Count what this process could leak."""
+    """Count the descriptors, threads and child processes of this process, to detect leaks."""
     process = psutil.Process()
     return {
         "descriptors": process.num_fds(),
@@ -53,7 +54,10 @@ def thread_ids(pid: int) -> set[int]:
 
 
 def anonymous_memory(pid: int) -> int:
-    """Return the resident bytes that are not mapped from files; 0 on macOS, or after the end."""
+    """Return the resident bytes of a process that are not mapped from files.
+
+    The result is 0 on macOS, and for a process that has ended.
+    """
     if IS_LINUX:
         with suppress(psutil.NoSuchProcess):
             memory = psutil.Process(pid).memory_info()._asdict()

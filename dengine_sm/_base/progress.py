@@ -32,7 +32,7 @@ class WaitLog:
         self._began_s, self._due_s = time.monotonic(), _LONG_WAIT_S
 
     def waits_for(self, nodes: Iterable[str]) -> None:
-        """Name the nodes if a warning is due."""
+        """Log a warning that names the awaited nodes, if such a warning is due."""
         if (waited_s := time.monotonic() - self._began_s) >= self._due_s:
             self._due_s = waited_s + _REMINDER_S
             self._logger.warning(

@@ -13,13 +13,13 @@ _MARKS = re.compile(r"^ +[~^]+\n", re.M)
 
 
 def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None:
-    """Return frames without locals, which have the files, lines and functions of a traceback.
+    """Build a traceback object from a traceback's text; the frames have no local variables.
 
     Args:
         text: the traceback, which may have been shortened.
-        error: class and text of its exception.
-        file: with `line`, the only frame if the text has none that can be read.
-        line: see `file`.
+        error: the class and the message of the exception, as in `ValueError: text`.
+        file: the file of the only frame, if the text has no frame that can be read.
+        line: the line number of that frame.
     """
     # The exception's own stack comes after those of its causes. Its message is cut off first,
     # because that may quote a user's input which looks like a stack.
@@ -39,9 +39,10 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
 
 
 def without_stack(text: str, frames: TracebackType | None) -> str:
-    """Remove from a traceback the stack that its rebuilt frames print.
+    """Remove a stack from a traceback's text if the rebuilt `frames` print the same lines.
 
-    The frames show this computer's source lines. If those differ, the text keeps the true ones.
+    The frames show this computer's source lines. If those differ from the original lines, the text
+    keeps its stack.
     """
     printed = _MARKS.sub("", "".join(traceback.format_tb(frames)))
     for stack in reversed([*_STACK.finditer(text)]):

@@ -53,7 +53,7 @@ def retired(**settings: Retired) -> Callable[[type[T]], type[T]]:
         members = {name: getattr(cls, name) for name in ("__module__", "__qualname__", "__doc__")}
         members |= {name: _OldValue(name, setting) for name, setting in settings.items()}
         members |= {"__init__": init, "_retired": known}
-        # A subclass, because the slots of the class have no room for the old values.
+        # The result is a subclass, because the slots of the class have no room for the old values.
         return cast("type[T]", type(cls.__name__, (cls,), members))
 
     return decorate
@@ -85,13 +85,16 @@ def translate(
 
 
 def remember(instance: object, old: Mapping[str, Any]) -> None:
-    """Keep old settings readable as attributes."""
+    """Store the retired settings that were given, so that their old attributes return them."""
     if old:
         vars(instance)["_given"] = old
 
 
 def warn_operator(message: str) -> None:
-    """Warn of something in a file or on a command line; Python hides the warning by default."""
+    """Warn that something in a file or on a command line is deprecated.
+
+    The message is also logged, because Python hides a `DeprecationWarning` by default.
+    """
     warn_once("dengine_sm.config", "%s", message)
     warnings.warn(message, DeprecationWarning, stacklevel=2)
 
@@ -117,7 +120,7 @@ def _settings_of(cls: type) -> dict[str, Retired]:
     return {
         name: setting
         for name, setting in getattr(cls, "_retired", {}).items()
-        if name not in attrs.fields_dict(cls)  # a subclass may make it a field again
+        if name not in attrs.fields_dict(cls)  # a subclass may make a setting a field again
     }
 
 

@@ -1,4 +1,4 @@
-"""When to try again. Whether to do so is the caller's rule: only it knows what may be repeated."""
+"""Computes the pauses between retries. Only the caller knows whether a retry is safe."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ class Backoff:
 
     Args:
         first_s: the pause after the first failure; it doubles with each further one.
-        longest_s: where it stops growing; by default, it does not grow.
-        timeout_s: from now to the deadline.
+        longest_s: the longest pause; by default, the pause does not grow.
+        timeout_s: the time from now to the deadline.
         jitter: whether to wait a random part of each pause, so that clients spread out.
     """
 
@@ -30,7 +30,8 @@ class Backoff:
         self._longest_s = first_s if longest_s is None else longest_s
         self.deadline_s = asyncio.get_running_loop().time() + timeout_s
         self.failures = 0
-        """The number of pauses so far; 0 starts over."""
+        """The number of pauses so far. Setting it to 0 makes the next pause as short as the first.
+        """
 
     def left_s(self) -> float:
         """Return the time until the deadline; negative after it."""

@@ -9,22 +9,26 @@ import time
 from dengine_sm._base.greenlets import stay_in
 
 _UNPOLLED_TURNS, _UNPOLLED_S = 8, 0.1
-"""A loop that has work polls its sockets when it reaches either limit, and after a long turn."""
+"""The most iterations and seconds for which a busy event loop may skip polling its sockets. The
+loop also polls after a long iteration.
+"""
 _SHORT_TURN_S = 0.001
-"""In CPU time, because a turn may have spent most of its time waiting for the GIL."""
+"""An iteration of the event loop that takes less than this counts as short. It is measured in CPU
+time, because an iteration may have spent most of its time waiting for the GIL.
+"""
 
 
 def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
     """Return a selector that never wakes its loop in a forked child.
 
     Args:
-        skips_polls: asyncio polls before each turn, also where one coroutine only passes a command
-            to the next. A poll releases the GIL, which a busy thread then keeps for a whole switch
-            interval. With this, a few short turns share one poll.
+        skips_polls: lets a few short iterations of the loop share one poll. asyncio polls before
+            each iteration, also where one coroutine only passes a command to the next. A poll
+            releases the GIL, which a busy thread then keeps for a whole switch interval.
     """
     pid = os.getpid()
 
-    # Defined here, because gevent may replace the base class after this module is imported.
+    # The class is defined here, because gevent may replace its base after this module is imported.
     class Selector(selectors.DefaultSelector):
         _turns_left, _polled_s, _cpu_s = 0, 0.0, 0.0
 

@@ -11,19 +11,22 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 
 SERVICE_CONTEXT: ContextVar[decimal.Context | None] = ContextVar("service decimals", default=None)
-"""`connect` sets it in its background thread; otherwise a node sets it for its own tasks."""
+"""The `decimal` context that the program had when it started its service. `connect` sets it in its
+background thread; otherwise a node sets it for its own asyncio tasks.
+"""
 
 
 def service_context() -> decimal.Context:
-    """Return a copy of the service's context; outside a node, of the present one."""
-    # `getcontext` creates a missing context. The node's tasks would then share that one with the
-    # program, whose later changes would reach the `apply_chunk` of a custom machine.
+    """Return a copy of the service's `decimal` context; outside a node, of the current one."""
+    # `getcontext` runs in a copy of the context variables, because it creates a missing decimal
+    # context. The node's tasks would share that new context with the program, whose later changes
+    # would reach the `apply_chunk` of a custom machine.
     return (SERVICE_CONTEXT.get() or copy_context().run(decimal.getcontext)).copy()
 
 
 @contextmanager
 def starting_service() -> Iterator[None]:
-    """Fix the service's context for the asyncio tasks that the block creates."""
+    """Capture the `decimal` context for the asyncio tasks that the block creates."""
     token = SERVICE_CONTEXT.set(service_context())
     try:
         yield

@@ -13,10 +13,14 @@ from dengine_sm.errors import ConfigError, DEngineError
 
 
 def reworded(text: str, written: Mapping[str, str]) -> str:
-    """Replace the keys in a message, given what the user wrote for each dotted name."""
+    """Replace the configuration keys in a message by the flags or arguments that the user wrote.
+
+    `written` has the user's spelling for each dotted key, such as `node.require_data`.
+    """
     for key, words in written.items():
         section, _, field = map(re.escape, key.rpartition("."))
-        # A validator repeats the field after its place. A path or a quoted value is left alone.
+        # A validator's message repeats the field's name after the dotted key, so both are replaced.
+        # A path or a quoted value is left alone.
         forms = (
             rf"\[{section}\] {field}|{section}\.{field}(?:: {field}(?=:))?" if section else field
         )
@@ -26,7 +30,7 @@ def reworded(text: str, written: Mapping[str, str]) -> str:
 
 @contextmanager
 def as_written(written: Mapping[str, str]) -> Iterator[None]:
-    """Reword the error of a block."""
+    """Make an error of the block name each setting as the user wrote it; see `reworded`."""
     try:
         yield
     except DEngineError as exc:

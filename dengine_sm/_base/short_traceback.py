@@ -1,4 +1,4 @@
-"""An exception of an author's code in a few lines, however deep, chained or wordy it is."""
+"""Shortens an exception from a user's code to a few lines, however long its traceback is."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _MOST_CHARS = 300
 
 
 def one_line(error: BaseException) -> str:
-    """Return the type and the start of the message, which may quote the secrets of a command."""
+    """Return an error's type and the start of its message, with apparent secrets masked."""
     try:
         text = masked_command(str(error)[: 10 * _MOST_CHARS])
-    except Exception:  # the author's `__str__`
+    except Exception:  # a user's `__str__` may raise anything
         text = "<str() failed>"
     return _cut(f"{type(error).__name__}: {text}" if text else type(error).__name__)
 
@@ -31,7 +31,7 @@ def short_traceback(error: BaseException) -> str:
 
 
 def _frames(error: BaseException) -> list[str]:
-    """Show where the author's code was entered and left, and where the error was raised."""
+    """Format up to three frames: where a user's code was entered, was left, and the error arose."""
     stack, lines = [*walk_tb(error.__traceback__)], []
     own_line = running_at(stack)
     outside = [one for one in stack if running_at([one])]

@@ -49,14 +49,15 @@ def attribute(owner: object, name: str) -> Any:
 
 
 def class_of(owner: object) -> type:
-    """Return the class of an object; for an adapter, that of the author's object in it."""
+    """Return the class of an object; for an adapter, the class of the user's object in it."""
     return (attribute(owner, "__dict__") or {}).get("__adapted_class__") or type(owner)
 
 
 def signature_of(function: Method, *, resolves: bool = False) -> inspect.Signature:
     """Return a signature, even if an annotation names what only a type checker imports.
 
-    From Python 3.14 on, the annotations are text; with `resolves`, only those that fail are.
+    From Python 3.14 on, the annotations are returned as text. With `resolves`, they are evaluated,
+    and only those that cannot be resolved stay unevaluated.
     """
     if sys.version_info >= (3, 14):
         from annotationlib import Format
@@ -67,7 +68,7 @@ def signature_of(function: Method, *, resolves: bool = False) -> inspect.Signatu
 
 
 def stubs_in(owner: object, *protocols: type) -> list[str]:
-    """Return the methods that an object only inherits from protocols; they return None."""
+    """Name the methods for which an object has only a protocol's stub, which returns None."""
     return [
         name
         for name, stub in methods_of(*protocols).items()
@@ -76,7 +77,7 @@ def stubs_in(owner: object, *protocols: type) -> list[str]:
 
 
 def mismatches(expected: Method, method: Any) -> list[str]:
-    """Return why `method` cannot be called as a protocol's method is."""
+    """Return the reasons why `method` cannot be called like the protocol's method `expected`."""
     name = expected.__name__
     if not callable(method):
         return [f"{name}: {'missing' if method is None else 'not a method'}"]
@@ -101,7 +102,10 @@ def mismatches(expected: Method, method: Any) -> list[str]:
 
 
 def _may_return_awaitable(method: Method) -> bool:
-    """Recognize a decorated coroutine function, a forwarder, and an annotated awaitable."""
+    """Tell whether a method that is no `async def` may still return an awaitable.
+
+    It may if it wraps a coroutine function, takes `*args` to forward them, or is annotated so.
+    """
     try:
         signature = signature_of(method, resolves=True)
     except (TypeError, ValueError):

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 RUN = 8192
-"""Keys sorted in one go: `sorted` holds the interpreter lock, this many for about 2 ms."""
+"""How many keys are sorted at once. `sorted` holds the interpreter lock for about 2 ms for these.
+"""
 _SAMPLED = 32
-"""Keys of each run from which the bounds of the merged parts are chosen."""
+"""How many keys of each sorted run are sampled to choose the bounds of the merged parts."""
 
 
 def sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
@@ -19,7 +20,8 @@ def sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
     """
     rest, step = iter(keys), RUN // _SAMPLED
     runs = [*iter(lambda: sorted(islice(rest, RUN)), [])]
-    # The offsets differ, or the samples of random keys would cluster at the same quantiles.
+    # Each run is sampled from another offset, or the samples of random keys would cluster at the
+    # same quantiles.
     samples = sorted(key for at, run in enumerate(runs) for key in run[at * 97 % step :: step])
     for bound in [*samples[_SAMPLED::_SAMPLED], None]:
         part: list[bytes] = []

@@ -20,7 +20,8 @@ def defined_at(owner: object, name: str) -> str:
     """Return ` (file:line)` of a plugin's method, or else of its class; empty if unknown."""
     for one in (attribute(owner, name), *class_of(owner).__mro__):
         if _is_plugin(_package(attribute(one, "__module__"))):
-            with suppress(OSError, TypeError, ValueError, SyntaxError):  # it has no source
+            # its source code is not available
+            with suppress(OSError, TypeError, ValueError, SyntaxError):
                 source = inspect.unwrap(one)
                 return f" ({inspect.getfile(source)}:{inspect.getsourcelines(source)[1]})"
     return ""

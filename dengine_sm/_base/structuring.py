@@ -1,4 +1,4 @@
-"""Tables of a configuration to attrs classes, with every problem named; the only user of cattrs.
+"""Converts configuration tables to attrs classes, and names every problem. Only it uses cattrs.
 
 cattrs is imported with the first table, because `import dengine_sm` can do without it.
 """
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 _WITH_UNIT = ("_bytes", "_s", "_ms")
 _WAIT = re.compile("timeout|wait|poll|retry")
-"""Names of settings that cannot sensibly be months."""
+"""Matches the names of settings that are waits, in which `5M` means minutes and not months."""
 
 
 def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
@@ -45,7 +45,7 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
         cls: may have fields of plain types, paths, enums, lists, tuples, dicts and attrs classes;
             a key that is left out takes the field's default.
         table: what the user wrote.
-        where: its place, such as `log.options`; empty for a whole file.
+        where: the table's dotted name, such as `log.options`; empty for a whole file.
 
     Raises:
         ConfigError: `problems` has every unknown key, wrong type and refused value.
@@ -86,7 +86,7 @@ def _converter() -> Any:
 
 
 def _expect(value: Any, *types: type) -> Any:
-    """Return a value of one of the types; True is no integer."""
+    """Return the value if it has one of the types, or raise ValueError; a bool is no integer."""
     if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
         raise ValueError(f"expected {types[0].__name__}, {observed_text(value)}")
     return value
@@ -97,7 +97,10 @@ def _path(value: Any, _: Any) -> Path:
 
 
 def _choices(type_: Any) -> Any:
-    """Return the members of an enum or literal by their text; nothing unless all are text."""
+    """Return the members of an enum or a literal type, by their text.
+
+    The result is empty for any other type, and if any member is not a text.
+    """
     members: list[Any] = []
     if typing.get_origin(type_) is typing.Literal:
         members = [*typing.get_args(type_)]
@@ -130,7 +133,7 @@ def _collection(type_: Any) -> Any:
 
 
 def _sequence_hook(type_: Any, converter: Converter) -> Callable[[Any, Any], Any]:
-    """Refuse text, which cattrs would take for a sequence of letters."""
+    """Return a cattrs hook for a list or tuple that refuses a text instead of splitting it."""
     from cattrs.cols import list_structure_factory
 
     structure_items: Any = list_structure_factory(type_, converter)
@@ -165,16 +168,20 @@ def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
 
 
 def _validated(converter: Converter, field: Any, value: Any, type_: Any) -> Any:
-    """Run a field's validator at once: attrs would stop at the first refusal of a class."""
+    """Convert the value of one field, and run the field's validator at once.
+
+    attrs would stop at the first invalid field of a class, but the error should name all of them.
+    """
     structured = converter.structure(_parsed(field, value, type_), type_)
-    with suppress(AttributeError):  # it compares fields, and runs again when the class is built
+    # A validator that reads other fields fails here, and runs again when the class is built.
+    with suppress(AttributeError):
         if field.validator:
             field.validator(None, field, structured)
     return structured
 
 
 def _secret(converter: Converter, field: Any, value: Any, type_: Any) -> Any:
-    """Do the same, and leave the value out of the message."""
+    """Convert and validate the value of a secret field, and hide that value in an error message."""
     try:
         return _validated(converter, field, value, type_)
     except ValueError as exc:
@@ -185,7 +192,7 @@ def _secret(converter: Converter, field: Any, value: Any, type_: Any) -> Any:
 
 
 def _parsed(field: Any, value: Any, type_: Any) -> Any:
-    """Return what a field's text stands for."""
+    """Apply a field's own `parse` function to a value, or convert a size or a duration."""
     if "parse" in field.metadata and isinstance(value, str):
         return field.metadata["parse"](value)
     if field.name.endswith(_WITH_UNIT) and type_ in (int, float, int | None, float | None):
@@ -194,7 +201,7 @@ def _parsed(field: Any, value: Any, type_: Any) -> Any:
 
 
 def number_of(name: str, value: Any) -> Any:
-    """Return a size or a duration as a number of the unit in which a setting's name ends."""
+    """Convert a size or a duration to a number in the unit that ends the setting's name."""
     unit = name.rpartition("_")[2]
     if isinstance(value, timedelta) and unit != "bytes":
         value /= timedelta(milliseconds=1 if unit == "ms" else 1000)

@@ -54,7 +54,7 @@ async def in_thread(function: Callable[..., T], *args: Any) -> T:
 
 
 def in_daemon(function: Callable[[], T], name: str) -> asyncio.Future[T]:
-    """Run a function in a thread of its own, which may be left behind."""
+    """Run a function in a daemon thread of its own, for which the process does not wait at exit."""
     worker = Worker(name)
     result = worker.run(function)
     worker.close(wait=False)
@@ -62,23 +62,27 @@ def in_daemon(function: Callable[[], T], name: str) -> asyncio.Future[T]:
 
 
 class Worker:
-    """Runs functions for one event loop; with one thread, they run and return in order.
+    """A pool of threads that runs blocking functions for one event loop.
 
-    Unlike an executor, it keeps no process from ending, and still works at exit. It is also
-    faster: handing a sync to an executor and back costs as much as the sync of a fast disk.
+    With one thread, the functions run and return in the order of their calls.
+
+    Unlike an executor, the pool keeps no process from ending, and still works at exit. It is also
+    faster: handing an fsync to an executor and back costs as much as the fsync of a fast disk.
     """
 
     def __init__(self, name: str, most_threads: int = 1) -> None:
         self._name, self._most_threads = name, most_threads
-        # Looked up now: gevent may have replaced the class since the import.
+        # `SimpleQueue` is looked up only now, because gevent may have replaced it since the import.
         self._calls: queue.SimpleQueue[tuple[asyncio.Future[Any], Callable[[], Any]] | None]
         self._calls = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._unsettled = 0
-        """Only decides when to add a thread, so it needs no lock."""
+        """The number of functions whose results have not been delivered. It only decides when to
+        add a thread, so it needs no lock.
+        """
 
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Run a function; it goes on when the caller is cancelled."""
+        """Run a function in a thread; the function runs on even if the caller is cancelled."""
         if len(self._threads) <= min(self._unsettled, self._most_threads - 1):
             self._add_thread()
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -88,7 +92,7 @@ class Worker:
 
     @property
     def is_idle(self) -> bool:
-        """Whether every function has returned."""
+        """Whether every function that was submitted has returned."""
         return not self._unsettled
 
     def unblock(self, most_threads: int) -> None:
@@ -108,7 +112,7 @@ class Worker:
                 raise
 
     def close(self, *, wait: bool = True) -> None:
-        """End the threads once they have finished what was handed over."""
+        """End the threads once they have run all functions that were submitted."""
         self._calls.put(None)
         if wait:
             for thread in self._threads:
@@ -119,7 +123,7 @@ class Worker:
             stay_in(pid)
             self._call(*call)
             del call  # an idle thread must not keep large arguments alive
-        self._calls.put(None)  # for the next thread
+        self._calls.put(None)  # pass the signal to end on to the next thread
 
     def _call(self, future: asyncio.Future[T], function: Callable[[], T]) -> None:
         outcome: tuple[Callable[[Any], None], object]
@@ -139,18 +143,21 @@ class Worker:
 class QueryThreads:
     """Runs users' queries, for any event loop.
 
-    A query may take any time, so it gets no thread of the loop's pool, which others need; and one
-    that has to wait for slow ones gets another thread. A burst of quick ones would gain nothing.
+    A query may take any time, so it does not use the event loop's thread pool, which other work
+    needs. A query that has to wait behind slow queries gets an additional thread. A burst of quick
+    queries gets none, because more threads would not speed it up.
     """
 
     def __init__(self) -> None:
         self._worker = Worker(_QUERY, _USUAL_THREADS)
         self._lock, self._is_closed = threading.Lock(), False
         self._mean_s = self._finished_s = 0.0
-        """How long recent queries took, and when the last one ended; estimates need no lock."""
+        """The mean duration of recent queries, and when the last query ended. Both are estimates,
+        so they need no lock.
+        """
 
     async def run(self, query: Callable[[], T]) -> T:
-        """Run a function; it goes on when the caller is cancelled."""
+        """Run a query in a thread; the query runs on even if the caller is cancelled."""
         began_s: float | None = None
 
         def timed() -> T:
@@ -181,7 +188,7 @@ class QueryThreads:
                 timer.cancel()
 
     def close(self) -> None:
-        """End the threads; one that is still running is left to itself."""
+        """End the threads, without waiting for a query that is still running."""
         with self._lock:
             self._is_closed = True
             self._worker.close(wait=False)

@@ -15,7 +15,9 @@ Carrier: TypeAlias = Mapping[str, str]
 """The headers `traceparent` and `tracestate`. Baggage is left out, since it may have user data."""
 
 API, PROVIDER = "opentelemetry.trace", "_TRACER_PROVIDER"
-"""The module, and its variable for the provider; `get_tracer_provider` would slow each call."""
+"""The name of OpenTelemetry's module, and of its variable for the tracer provider. The variable is
+read directly, because `get_tracer_provider` would slow each call.
+"""
 _HEADERS = ("traceparent", "tracestate")
 _LONGEST_HEADER = 512
 
@@ -40,7 +42,7 @@ def current(*, only_sampled: bool = False) -> Carrier:
 
 
 def carrier_in(headers: object) -> Carrier:
-    """Return the trace context in what a client has sent. W3C says to ignore a malformed one."""
+    """Return the trace context in a client's headers; a malformed one is ignored, as W3C says."""
     if not isinstance(headers, Mapping):
         return {}
     found = {name: headers.get(name) for name in _HEADERS}
@@ -49,7 +51,7 @@ def carrier_in(headers: object) -> Carrier:
 
 @contextmanager
 def under(parent: Carrier) -> Iterator[None]:
-    """Make a carried span the current one; with an empty carrier, new spans begin a trace."""
+    """Make the span in a carrier current for the block; if it is empty, new spans begin a trace."""
     if not is_on():
         yield
         return

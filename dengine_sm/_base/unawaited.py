@@ -28,29 +28,34 @@ class Call(NamedTuple):
 
 
 class TaskCalls:
-    """The calls that one attempt at a task has made and not begun; any thread may use it.
+    """Tracks the async calls that one attempt at a task has created but not yet awaited.
+
+    Any thread may use it. A call is dropped if its coroutine is deleted before it has begun.
 
     Args:
-        on_late_drop: gets a call that is dropped after `end`. The garbage collector may call it
-            in the middle of any code.
+        on_late_drop: is called with each call that is garbage-collected unawaited after `end`. The
+            garbage collector may call it in the middle of any code.
     """
 
     def __init__(self, on_late_drop: Callable[[Call], None]) -> None:
         self._on_late_drop = on_late_drop
         self.waiting: dict[int, Call] = {}
-        """The calls that have neither begun nor been dropped, by the ids of their coroutines."""
+        """The calls whose coroutines have neither begun nor been deleted, by the ids of those
+        coroutines.
+        """
         self._dropped: list[Call] = []
         self._has_ended = False
         self._lock = threading.RLock()
 
     def _has_waiting_command(self) -> bool:
-        """Tell whether a command may yet be either awaited or dropped."""
+        """Tell whether any command's coroutine has neither begun nor been deleted."""
         return any(one.is_command for one in self.waiting.copy().values())
 
     def settle(self) -> None:
-        """Find the commands that only a reference cycle keeps.
+        """Wait briefly for unawaited commands to begin, and collect garbage if some do not.
 
-        A command that outlasts this is in use: an event loop, for example, has yet to begin it.
+        The collection drops each command that only a reference cycle keeps alive. A command that is
+        still waiting afterwards is in use: an event loop, for example, has yet to begin it.
         """
         end_s = time.monotonic() + _BEGIN_S
         while self._has_waiting_command():
@@ -60,7 +65,7 @@ class TaskCalls:
             time.sleep(_POLL_S)
 
     def note_drop(self, key: int) -> None:
-        """Note that a waiting call can never begin."""
+        """Note that the coroutine with the id `key` was deleted without having been awaited."""
         with self._lock:
             if self._has_ended:
                 self._on_late_drop(self.waiting[key])
@@ -69,7 +74,10 @@ class TaskCalls:
             del self.waiting[key]
 
     def end(self) -> list[Call]:
-        """Return the calls that were dropped so far; a repeated call returns none."""
+        """End the task's attempt, and return the calls that it dropped without awaiting them.
+
+        A second call of this method returns an empty list.
+        """
         with self._lock:
             self._has_ended = True
             dropped, self._dropped = self._dropped, []
@@ -80,7 +88,7 @@ TASK_CALLS: ContextVar[TaskCalls | None] = ContextVar("task calls", default=None
 
 
 class _StandIn:
-    """Has the attributes and the class of another object, which `inspect` and `mock` look at."""
+    """A proxy that shows the attributes and the class of `__wrapped__` to `inspect` and `mock`."""
 
     __wrapped__: Any
 
@@ -93,7 +101,10 @@ class _StandIn:
 
 
 class _WatchedCoroutine(_StandIn, Coroutine[Any, Any, Any]):
-    """Reports that it was deleted before anything had awaited, cancelled or closed it."""
+    """Wraps a coroutine, and reports if it is deleted before it is awaited or closed.
+
+    A cancellation counts as closing the coroutine.
+    """
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], calls: TaskCalls, call: Call) -> None:
         self.__wrapped__, self._calls = coroutine, calls
@@ -127,7 +138,8 @@ class _WatchedCoroutine(_StandIn, Coroutine[Any, Any, Any]):
 class _WatchedMethod(_StandIn):
     """An `async def` method whose coroutines are watched while a task runs.
 
-    A plain function cannot pass for a coroutine function before Python 3.12.
+    This is a proxy, because a plain function cannot pass for a coroutine function before Python
+    3.12.
     """
 
     def __init__(self, function: Callable[..., Any], *, is_command: bool) -> None:
@@ -151,10 +163,10 @@ class _WatchedMethod(_StandIn):
 
 
 def watched_command(method: F) -> F:
-    """Mark an async method that changes the state, so that a task cannot drop it unnoticed."""
+    """Mark an async method that changes the state, to report a task that never awaits the call."""
     return cast("F", _WatchedMethod(method, is_command=True))
 
 
 def watched_call(method: F) -> F:
-    """Mark any other async method of a connection, for the same purpose."""
+    """Mark an async method that is no command, to report a task that never awaits the call."""
     return cast("F", _WatchedMethod(method, is_command=False))

@@ -1,4 +1,4 @@
-"""The version, which a bundle without package metadata needs too."""
+"""The package's version as a constant, since a bundled program may have no package metadata."""
 
 VERSION = "0.8.0"
-"""The same as in `pyproject.toml`."""
+"""The version of the package, which has to equal the version in `pyproject.toml`."""
