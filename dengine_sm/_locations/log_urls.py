@@ -22,14 +22,16 @@ from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import LogBackend, find_by_scheme, structure_options, without_secrets
 
 CACHE_NAME = re.compile(r"cache-[0-9a-f]{20}(-.+)?")
-"""The names of cache directories. A node may empty or delete only these."""
+"""Matches the names of cache directories. A node may empty or delete only such directories."""
 
 
 def located(config: NodeConfig) -> NodeConfig:
-    """Resolve the places that a configuration names; a second call changes nothing.
+    """Return a configuration with its data directory checked, and its URLs expanded and applied.
+
+    A second call on the result changes nothing.
 
     Raises:
-        ConfigError, PluginError: one of them is malformed; see also `with_url`.
+        ConfigError, PluginError: a path or a URL is malformed; see also `with_url`.
     """
     with _of_setting("node.data_dir"):
         location_text.directory_path(os.fspath(config.node.data_dir))
@@ -53,9 +55,10 @@ def is_cache(config: NodeConfig) -> bool:
 
 
 def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
-    """Apply a URL, or else that of `[log] url`; a second call changes nothing.
+    """Return a configuration for the shared log at `url`, or by default at `[log] url`.
 
-    The data directory becomes a cache, unless the configuration names one.
+    The data directory becomes a cache, unless the configuration names a directory. A second call on
+    the result changes nothing.
 
     Raises:
         ConfigError: the URL is malformed, or contradicts `[log]`.
@@ -77,13 +80,18 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
     if not is_given(node.data_dir) or _is_earlier_directory(node.data_dir):
         node = attrs.evolve(node, data_dir=_cache_of(log))
-    if not is_given(node.name):  # all hosts have the same configuration
+    # All hosts may have the same configuration, so the host name tells their nodes apart.
+    if not is_given(node.name):
         node = attrs.evolve(node, name=socket.gethostname() or node.name)
     return attrs.evolve(config, log=log, node=node)
 
 
 def _is_earlier_directory(data_dir: Path) -> bool:
-    """Tell whether a file from `config show` still names the directory from before its URL."""
+    """Tell whether `data_dir` is the default directory and has a local log; warn if so.
+
+    A file from `config show` names that directory, and may still do so after a log URL was added.
+    The node then uses a cache instead.
+    """
     if data_dir != DATA_DIR or not location_text.has_own_log(data_dir):
         return False
     text = "node.data_dir: %s has a log of its own, so the node uses a cache; remove this setting"
@@ -98,15 +106,17 @@ def _options_of(backend: LogBackend, url: str) -> dict[str, object]:
         return options
     except (ValueError, ConfigError) as exc:
         text = f"the URL of the log {backend.name!r} is wrong: {exc}"
-    # A parser may quote a part of the URL. The error is raised here, so that it has no context.
+    # A parser's error may quote a secret of the URL. The new error is raised outside the `except`
+    # block, so that it does not keep the parser's error as its context.
     raise ConfigError(without_secrets(text, url))
 
 
 def _cache_of(log: LogSection) -> Path:
     """Return the directory that this user's processes share for a log on this computer.
 
-    All options count, because even a password may select the database. The keyed hash keeps the
-    name from revealing it. The log's identity would not do: a copy of a database has the same.
+    The name is a hash of all options of the log, because even a password may select the database.
+    The hash is keyed, so that the name does not reveal the password. The log's identity would not
+    do as a name, because a copy of a database has the same identity.
     """
     named = f"{socket.gethostname()} {log.engine} {sorted(log.options.items())}"
     failures = []

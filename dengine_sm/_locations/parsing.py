@@ -58,12 +58,12 @@ class Location:
 
     @property
     def path(self) -> Path:
-        """The path, if it is no URL and no address."""
+        """The location as a `Path`, which is meaningful only if it is no URL and no address."""
         return Path(self.text)
 
     @property
     def is_local(self) -> bool:
-        """Whether it is a path."""
+        """Whether the location is a path, and not a URL or the address of a server."""
         return self.kind is not Kind.SERVERS and not inputs.scheme(self.text)
 
     def require_data(self) -> None:
@@ -90,15 +90,16 @@ class Location:
 
 
 def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
-    """Tell what a text or a path names; only a text has variables and `~`.
+    """Return the `Location` that a text or a path names; only a text has its variables expanded.
 
     Args:
         given: what the user has written.
-        was_path: earlier releases took any text in this place for a path. A colon alone does not
-            make it an address, and a directory with data wins over the URL of the same name.
+        was_path: whether earlier releases took any text in this place for a path. A colon alone
+            then does not make the text an address, and a directory with data wins over the URL of
+            the same name.
 
     Raises:
-        ConfigError: it is empty or malformed, or has a variable that is not set.
+        ConfigError: the text is empty or malformed, or has a variable that is not set.
     """
     if not isinstance(given, str):
         return _at(os.fspath(given))
@@ -119,7 +120,7 @@ def _is_backup_scheme(url: str) -> bool:
     if scheme == "file" or scheme in BUNDLED_SCHEMES[BackupBackend]:
         return True
     if any(scheme in schemes for schemes in BUNDLED_SCHEMES.values()):
-        return False  # without importing every plugin
+        return False  # the scheme is a bundled log's, so no plugin has to be imported
     return any(one.plug and scheme in one.plug.schemes for one in installed(BackupBackend))
 
 
@@ -142,7 +143,7 @@ def _is_continuous(path: Path) -> bool:
 
 
 def no_backup(place: object, names: Iterable[str]) -> str:
-    """Say that a place has neither data nor a backup, and which names it has instead."""
+    """Return the message for a place without data or a backup, with some of the names it has."""
     found = ", ".join(map(repr, sorted({name.partition("/")[0] for name in names})[:4]))
     contents = f"it holds {found}" if found else "it is empty"
     return f"{place}: holds no data, and has no backup: {contents}"

@@ -7,7 +7,8 @@ from PyInstaller.utils.hooks import collect_data_files, collect_submodules, is_p
 import dengine_sm
 from dengine_sm._base.installation import installed_entry_points, metadata_path
 
-# Only the conformance kit uses these, and it needs an interpreter, which a bundle does not have.
+# Only the conformance kit uses these packages, and it cannot run in a bundle, which has no
+# interpreter.
 excludedimports = ["pytest", "_pytest", "hypothesis", "jinja2"]
 
 _root = Path(dengine_sm.__file__).parent
