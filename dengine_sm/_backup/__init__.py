@@ -1,8 +1,10 @@
 """Continuous backup: its targets, its format, and the code that writes and reads it.
 
-A node has a `shipper`, whose thread calls the `schedule`. That runs the `rounds` that ship the log
-with the `writer`, which asks `ownership` before it writes. Between rounds, `snapshots_and_checks`
-uploads snapshots and checks the backup, and then `merging` and `expiry` delete what is covered.
+A node has a `shipper`, whose thread calls the `schedule`. The schedule runs the `rounds`, each of
+which uploads the new log entries with the `writer`. The writer asks `ownership` before it writes.
+Between rounds, `snapshots_and_checks` uploads snapshots and checks the backup, and then `merging`
+and `expiry` delete the objects that newer ones replace. `layout` defines the terms branch, range,
+part, backup mark, fence and closing object.
 
 With `auto_restore`, an idle round makes one read, to look for the fence of a successor; `takeover`
 describes the handover.
@@ -15,10 +17,10 @@ over. If every process lives for less than a minute, nothing is merged. A start 
 stays quick, because the node uploads a snapshot after 32 takeovers, or when earlier branches have
 more than 90 log objects after the newest snapshot.
 
-The same check looks for every object that the newest state needs, without reading it. If one has
-vanished, the node sets `error`, reports a `shipped_index` of 0, and uploads a new snapshot. If only
-older objects have vanished, it logs a warning. It also takes a snapshot if the newest is five days
-old.
+The check that lists the backup also looks for every object that the newest state needs, without
+reading it. If such an object has vanished, the node sets `error`, reports a `shipped_index` of 0,
+and uploads a new snapshot. If only older objects have vanished, it logs a warning. It also takes a
+snapshot if the newest snapshot is five days old.
 
 A directory with data starts and serves while its target is out of reach or has been emptied. A
 failed request is repeated for 3 s before it counts as an outage, which is logged once. Clock ticks

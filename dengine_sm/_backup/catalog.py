@@ -25,33 +25,38 @@ LOST = (ObjectMissingError, CorruptionError)
 
 @attrs.define
 class Span:
-    """The part of a branch that belongs to the history of the branch that is read."""
+    """The part of one branch of a backup that belongs to the history that is being read.
+
+    That is all of the branch that is read, and each ancestor up to the index where its child forks.
+    """
 
     branch: Branch
     listing: Listing
     fork: int | None
-    """The last index that counts; None in the branch that is read."""
+    """The last log index of this branch that belongs to the history that is read. It is None for
+    the last branch of that history, all of which belongs to it.
+    """
 
     @property
     def snapshots(self) -> list[int]:
-        """The indexes of those that count."""
+        """The log indexes of the branch's snapshots, without the snapshots after `fork`."""
         return [one for one in self.listing.snapshots if self.fork is None or one <= self.fork]
 
     @property
     def least_end(self) -> int:
-        """An index that the ranges have to reach."""
+        """The log index up to which this span must have entries, unless objects are missing."""
         if self.fork is not None:
             return self.fork
         return max(self.branch.start.index, self.listing.reach, *self.listing.ends)
 
 
 class Catalog:
-    """Reads each record and manifest of a listing once, when it is needed.
+    """Reads the branch records and snapshot manifests of a listed backup on demand, each once.
 
     Args:
         target: the backup.
-        listings: all of its objects.
-        known: what earlier catalogs have read, by name; this one adds to it.
+        listings: all objects of the backup, by branch number.
+        known: the objects that earlier catalogs have read, by name; this catalog adds to it.
     """
 
     def __init__(
@@ -63,7 +68,9 @@ class Catalog:
         self._target, self.listings = target, listings
         self._known = {} if known is None else known
         self.damaged: dict[str, str] = {}
-        """The errors of the records and the snapshots that a repetition has replaced, by name."""
+        """The error of each damaged branch record or snapshot for which another copy was used, by
+        the name of the damaged object.
+        """
 
     def _once(self, name: str, read: Callable[..., T], *arguments: int) -> T:
         if name not in self._known:
@@ -72,14 +79,15 @@ class Catalog:
         return found
 
     def manifest(self, number: int, index: int, copy: int | None = None) -> Manifest:
-        """Return a manifest of a listed snapshot; by default that of its last upload."""
+        """Return the manifest of a listed snapshot; by default, that of its latest upload."""
         at = number, index, self.listings[number].copies[index][-1] if copy is None else copy
         return self._once(layout.manifest_name(*at), layout.read_manifest, *at)
 
     def branch(self, number: int) -> Branch:
-        """Return the record of a listed branch, from any object that has it.
+        """Return the record of a listed branch; if it is lost, its copy in another object.
 
-        If only snapshots of `backup/1` are left, they stand for a branch without an owner.
+        Backup marks and manifests have such copies, except in `backup/1`. If only snapshots of that
+        format are left, the result is made up from the oldest of them, and has no owner.
         """
         listing, name = self.listings[number], layout.branch_name(number)
         error: Exception = ObjectMissingError(f"{self._target.name}: the object {name} is missing")
@@ -111,9 +119,12 @@ class Catalog:
                 yield read()
 
     def lineage(self, number: int, *, omits_old_branches: bool = False) -> list[Span]:
-        """Return a branch after its ancestors, back to a gap or to one that has expired.
+        """Return the spans of a branch and its ancestors, oldest first.
 
-        With `omits_old_branches`, it begins with the branch that has the newest whole snapshot.
+        The list goes back to a gap in the log, or to an ancestor that has expired.
+
+        With `omits_old_branches`, the list begins with the branch that has the newest complete
+        snapshot.
         """
         spans = [Span(branch := self.branch(number), self.listings[number], None)]
         with suppress(*LOST):
@@ -125,22 +136,22 @@ class Catalog:
         return spans
 
     def newest_whole(self, span: Span) -> int | None:
-        """Return the index of the newest whole snapshot that counts in a span."""
+        """Return the log index of a span's newest snapshot that has all of its parts, or None."""
         number = span.branch.number
         return next((one for one in reversed(span.snapshots) if self.is_whole(number, one)), None)
 
     @cached_property
     def parts(self) -> set[str]:
-        """The names of all parts."""
+        """The names of all listed objects that are parts of a snapshot or of a large range."""
         return {name for listing in self.listings.values() for _, name in listing.parts}
 
     def missing_parts(self, number: int, index: int) -> list[str]:
-        """Name the parts of a snapshot that are not listed."""
+        """Return the names of a snapshot's parts that are missing from the backup's listing."""
         names = self.manifest(number, index).parts.names()
         return [name for name in names if name not in self.parts]
 
     def is_whole(self, number: int, index: int) -> bool:
-        """Tell whether a snapshot has a sound manifest and all of its parts."""
+        """Tell whether a snapshot in the backup has an undamaged manifest and all of its parts."""
         with suppress(*LOST):
             return not self.missing_parts(number, index)
         return False

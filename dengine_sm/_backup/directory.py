@@ -23,8 +23,9 @@ class DirectoryTarget:
     The directory is never created, because a missing one may be on a disk that is not mounted.
 
     Objects are written in the folder `.incoming`, and then linked to their names. That folder also
-    marks the backup: once this object has seen it, its absence is an outage. A new object cannot
-    tell an empty mount point from a new backup, so a writer must remember what it has shipped.
+    shows that the backup exists: once this instance has seen the folder, its absence is an outage.
+    A new instance cannot tell an empty mount point from a new backup, so a writer must remember
+    what it has shipped.
     """
 
     def __init__(self, root: Path) -> None:
@@ -51,7 +52,7 @@ class DirectoryTarget:
         try:
             os.link(source, path)  # unlike a rename, this replaces nothing
         except FileExistsError:
-            sync_path(path.parent)  # its writer may have died before it did so
+            sync_path(path.parent)  # the file's writer may have died before it synced the folder
             raise ObjectExistsError(f"{path}: exists already", path=path) from None
         except OSError as exc:
             if exc.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS):
@@ -81,7 +82,7 @@ class DirectoryTarget:
             with suppress(FileNotFoundError):
                 path.unlink()
                 sync_path(path.parent)
-            with suppress(OSError):  # the first folder that is not empty ends this
+            with suppress(OSError):  # remove the emptied folders, up to the first that is not empty
                 for folder in Path(name).parents[:-1]:
                     (self._root / folder).rmdir()
 
@@ -89,8 +90,9 @@ class DirectoryTarget:
         """Do nothing: no file stays open between calls."""
 
     def _remove_leftovers(self) -> None:
-        """Delete what killed writers have left, since it may hold data that is being purged."""
-        for name in os.listdir(self._incoming) if self._has_existed else ():  # a glob hides errors
+        """Delete the temporary files of killed writers, which may hold data that is purged."""
+        # This uses `listdir`, because a glob would hide errors.
+        for name in os.listdir(self._incoming) if self._has_existed else ():
             path = self._incoming / name
             with suppress(BlockingIOError, FileNotFoundError), path.open("r+b") as file:
                 if file.read(1):  # a live writer locks its file before it writes
@@ -104,7 +106,10 @@ class DirectoryTarget:
 
     @contextmanager
     def _reaching(self, action: str) -> Iterator[None]:
-        """Check the directory after the block too: it may have gone while the block ran."""
+        """Turn an `OSError` of the block, or a missing directory, into `TargetUnavailableError`.
+
+        The directory is also checked after the block, because it may have been unmounted meanwhile.
+        """
         try:
             self._require_present()
             yield
@@ -114,7 +119,9 @@ class DirectoryTarget:
             raise TargetUnavailableError(text, path=self._root) from exc
 
     def _require_present(self) -> None:
-        has_existed = self._has_existed  # read first: another thread may be creating the folder
+        # The flag is read before the folder is checked. Otherwise another thread could create the
+        # folder and set the flag in between, and the backup would seem to be gone.
+        has_existed = self._has_existed
         if self._incoming.is_dir():
             self._has_existed = True
         elif has_existed:

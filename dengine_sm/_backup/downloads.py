@@ -19,11 +19,15 @@ from dengine_sm.backup import BackupTarget
 
 AT_ONCE = 8
 _KEPT_BYTES = 1 << 30
-"""Of ranges, which are read in several passes; also at most a quarter of the free space."""
+"""The most bytes of downloaded log ranges that are cached on disk, because a reader makes several
+passes over them. The cache also takes at most a quarter of the free space.
+"""
 
 
 class Downloads:
-    """Is used by one thread, which calls `join` before it closes the target.
+    """Downloads objects of a backup ahead of their use, and caches the log ranges on disk.
+
+    One thread uses it, and calls `join` before it closes the target.
 
     Args:
         target: the backup.
@@ -38,10 +42,12 @@ class Downloads:
         self._room = _KEPT_BYTES
 
     def begin(self, names: Iterable[str]) -> None:
-        """Download the next objects in the background; `_take` repeats what fails there."""
+        """Download the next objects in background threads; `_take` retries a failed download."""
         wanted = [*islice(names, AT_ONCE)]
         if len(wanted) < AT_ONCE and not self._early:
-            return  # each concurrent request may need a connection, or a process
+            # A few objects are not worth it, since each concurrent request may need a connection or
+            # a process.
+            return
         for name in wanted:
             if name not in self._early and name not in self._kept:
                 result: list[bytes] = []
@@ -63,7 +69,7 @@ class Downloads:
         return _content(self._target, name)
 
     def join(self) -> None:
-        """Wait for the downloads in the background, and keep no content in memory."""
+        """Wait for the background downloads; cache their log ranges on disk, and drop the rest."""
         while self._early:
             name, (thread, result) = self._early.popitem()
             thread.join()
@@ -71,14 +77,14 @@ class Downloads:
                 self._keep(name, result[0])
 
     def range(self, name: str) -> bytes:
-        """Return the verified content of a range."""
+        """Return the verified content of a log range, from the cache or else from the target."""
         if self._file and name in self._kept:
             return os.pread(self._file.fileno(), *self._kept[name])
         self._keep(name, content := self._take(name))
         return content
 
     def _keep(self, name: str, content: bytes) -> None:
-        with suppress(OSError):  # then it is downloaded again
+        with suppress(OSError):  # a range that is not cached is downloaded again
             if self._file is None:
                 self._room = min(self._room, shutil.disk_usage(self._scratch).free // 4)
                 self._file = tempfile.TemporaryFile(buffering=0, dir=self._scratch)  # noqa: SIM115
@@ -88,7 +94,7 @@ class Downloads:
                 self._kept[name] = len(content), offset
 
     def parts(self, parts: layout.Parts) -> Iterator[bytes]:
-        """Yield the verified content of each part."""
+        """Yield the verified content of each part in order, and download the next parts ahead."""
         names = parts.names()
         for at, name in enumerate(names):
             self.begin(names[at : at + AT_ONCE])

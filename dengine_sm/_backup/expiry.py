@@ -12,13 +12,15 @@ from dengine_sm._backup.catalog import LOST, Catalog
 from dengine_sm.backup import BackupTarget
 
 KeptCount = Callable[[Iterator[tuple[float, int]]], int]
-"""Is given the age and the size of each start, as `_retention` has them."""
+"""A function that returns how many snapshots are retained. It is given the age and the cumulative
+size of each snapshot, newest first, as `kept_count` in `log/_retention.py` is.
+"""
 
 
 def oldest_retained(
     catalog: Catalog, branch: int, kept_count: KeptCount, now_s: float
 ) -> tuple[int, int] | None:
-    """Return the branch and the index of a snapshot; None if all history is retained."""
+    """Return the branch and the index of the oldest snapshot to keep; None to keep all history."""
 
     def limits() -> Iterator[tuple[float, int]]:
         size_bytes = 0
@@ -33,7 +35,10 @@ def oldest_retained(
 
 
 def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]]:
-    """Yield the whole snapshots, newest first, apart from those that a restore went back over."""
+    """Yield the branch and the index of each complete snapshot up to a branch, newest first.
+
+    Snapshots of a history that was abandoned by a restore to an earlier point are left out.
+    """
     parent, fork = newest, None
     for number in reversed(catalog.listings):
         if number > parent:
@@ -54,7 +59,11 @@ def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]
 
 
 def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> list[list[str]]:
-    """Return what a snapshot covers, in groups. In this order, an interruption leaves no gap."""
+    """Return the names of the objects that the snapshot at `index` makes obsolete, in groups.
+
+    The caller deletes the groups in order, beginning with the manifests. An interrupted deletion
+    then leaves no snapshot in the backup whose later log entries are missing.
+    """
     manifests, firsts, later, records = groups = [list[str]() for _ in range(4)]
     for number, found in catalog.listings.items():
         if number > branch:
@@ -63,7 +72,8 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
         ranges = sorted([*map(layout.Range, found.ranges), *found.merged])
         if number == branch:
             snapshots = [one for one in snapshots if one < index]
-            # The range with the snapshot's next entry stays, and so does the last one.
+            # The range with the entry after the snapshot stays, and so does the branch's last
+            # range.
             begun = max((one.first for one in ranges if one.first <= index + 1), default=0)
             ranges = [
                 one
@@ -72,7 +82,7 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
             ]
             parts = [one for one in parts if one[0] < index]
             if begun in found.ranges and any(at == begun for at, _ in parts):
-                with suppress(*LOST):  # some may be those of a large range
+                with suppress(*LOST):  # some of these parts may belong to a large range that stays
                     own = layout.parts_of_range(target, branch, begun)
                     parts = [one for one in parts if one[1] not in own]
         for at in snapshots:
@@ -82,7 +92,8 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
         later += [name for _, name in parts]
         if number < branch:
             records += [layout.end_name(number, one) for one in found.ends]
-            records += [layout.saving_name(number, one) for one in found.closings]  # after a kill
+            # A writer that was killed may have left its `-saving` object.
+            records += [layout.saving_name(number, one) for one in found.closings]
             records += [layout.closing_name(number, one) for one in found.closings]
             records.append(layout.branch_name(number))
     return groups
@@ -91,13 +102,17 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
 def orphans(
     catalog: Catalog, branch: int, end: int, parts_of_range: Callable[[int], Sequence[str]]
 ) -> list[str]:
-    """Name the parts of the uploads that were given up, in a branch that has none under way."""
+    """Return the names of the parts that abandoned uploads have left in a branch.
+
+    No upload may be under way in that branch, because its parts would look abandoned too.
+    """
     listing, names = catalog.listings[branch], list[str]()
     for index, group in groupby(listing.parts, itemgetter(0)):
         parts, copies = {name for _, name in group}, listing.copies.get(index, [])
-        # A request for the range after the end may have seemed to fail, and still arrive.
+        # Parts after `end` are kept, because the request that creates their range may have seemed
+        # to fail, and still arrive.
         if index <= end and len({name.rpartition("/")[0] for name in parts}) > len(copies):
-            with suppress(*LOST):  # then it is not known which are needed
+            with suppress(*LOST):  # with a lost manifest or range, any part may be needed
                 for copy in copies:
                     parts -= {*catalog.manifest(branch, index, copy).parts.names()}
                 names += sorted(
@@ -107,7 +122,10 @@ def orphans(
 
 
 def replaced_copies(catalog: Catalog, branch: int) -> Iterator[list[str]]:
-    """Yield the objects of the earlier uploads of a snapshot whose last one is whole, in groups."""
+    """Yield the objects of superseded uploads of snapshots, in groups to delete in order.
+
+    An upload is superseded if the latest upload of the same snapshot is complete.
+    """
     for index, copies in catalog.listings[branch].copies.items():
         for copy in copies[:-1] if copies[1:] and catalog.is_whole(branch, index) else ():
             parts = []

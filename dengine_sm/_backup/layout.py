@@ -1,9 +1,9 @@
 """The names and encodings of the format `backup/2`, for its writer and its readers.
 
-    branches/BRANCH                 a `Branch`; each mark and each manifest repeats it
+    branches/BRANCH                 a `Branch`; each backup mark and each manifest repeats it
     log/BRANCH/FIRST                a range of the log as it was shipped, named by its first index
     log/BRANCH/FIRST-LAST           a range that was merged from others, and replaces them
-    ends/BRANCH/INDEX               a `Mark`; shows that ranges up to the index have existed
+    ends/BRANCH/INDEX               a backup mark; shows that ranges up to the index have existed
     closed/BRANCH/INDEX             empty; the writer acknowledges no command after the index
     closed/BRANCH/INDEX-saving      empty; exists while the writer uploads a snapshot at the index
     snapshots/BRANCH/INDEX[-COPY]   a `Manifest`, written after its parts
@@ -11,34 +11,35 @@
 
 Each object is the line `backup/2`, a SHA-256 of its name and content, and the content. Objects are
 created conditionally and never changed, so a second writer of a branch collides at the next range.
-A branch may begin with objects of `backup/1`, which has no merged ranges, no copies of a snapshot,
-empty marks, and no repeated `Branch`.
+A branch may begin with objects of `backup/1`. That format has no merged ranges, no copies of a
+snapshot and no repeated `Branch`, and its backup marks are empty.
 
 A branch is the log of one data directory after `Branch.start`, without gaps. It can be restored
 from each of its snapshots, and from the empty state if it starts at index 0. The newest branch that
 can be restored is the current one. Expiry deletes the oldest snapshots first, then their ranges.
 
-Numbers in names are decimal with leading zeros. Branches, marks and manifests are CBOR maps of
-their fields. A range is CBOR, or above 12 MiB a map with the `prefix` and `count` of its parts:
+Numbers in names are decimal with leading zeros. Branches, backup marks and manifests are CBOR maps
+of their fields. A range is CBOR, or above 12 MiB a map with the `prefix` and `count` of its parts:
 
     [[term, [[time, elapsed, count], ...], [command, ...], [position of an envelope, ...]], ...]
 
 A merged range has up to 4 MiB. Its sources are deleted after it was read back, so ranges may
-overlap. COPY counts the earlier uploads of the same snapshot, and the highest one is read. The
-`settings` of a mark are the writer's retention and a digest of its schema, for `auto_restore`.
-They have an `interval_s` if the writer hands the backup over.
+overlap. COPY counts the earlier uploads of the same snapshot, and the highest copy is read. The
+`settings` of a backup mark are the writer's retention and a digest of its schema, for
+`auto_restore`. They have an `interval_s` if the writer hands the backup over.
 
 A restored directory opens a new branch, and so does a writer that has purged entries before it
-uploaded them. `auto_restore` first creates a branch without a parent or objects, which fences the
-previous writer; readers skip it. A writer with `auto_restore` creates a closing object in answer to
-a fence, and at a clean stop. It deletes that object when it starts again. Release 0.5.0 ignores
-closing objects, and writes none. Release 0.6.0 takes a `-saving` object for a closing object, which
-is correct: the log is shipped before either is created.
+uploaded them. `auto_restore` first creates a fence: a branch without a parent or objects, which
+tells the previous writer to stop, and which readers skip. A writer with `auto_restore` creates a
+closing object, under `closed/`, in answer to a fence and at a clean stop. It deletes that object
+when it starts again. Release 0.5.0 ignores closing objects, and writes none. Release 0.6.0 takes a
+`-saving` object for a closing object, which is correct: the log is shipped before either is
+created.
 
-A writer reads its mark before each upload, and replaces the mark before it deletes ranges. So a
-second writer notices the first even after a merge. A mark is written about once a minute and at a
-stop, so a reader cannot tell that the newest ranges after it are missing; the writer's check
-notices that. Release 0.4.0 writes `backup/1`.
+A writer reads its backup mark before each upload, and replaces the backup mark before it deletes
+ranges. So a second writer notices the first even after a merge. A backup mark is written about once
+a minute and at a stop, so a reader cannot tell that the newest ranges after it are missing; the
+writer's check notices that. Release 0.4.0 writes `backup/1`.
 """
 
 from __future__ import annotations
@@ -64,7 +65,9 @@ from dengine_sm.log._envelopes import envelopes_in, with_envelopes
 FORMAT = "backup/2"
 PART_BYTES = 4 << 20
 _INLINE_BYTES = 12 << 20
-"""A larger range is stored in parts, because a target takes at most 16 MiB."""
+"""The largest log range that is stored as one object. A larger range is stored in parts, because a
+target takes objects of at most 16 MiB.
+"""
 _BLOCK_ENTRIES = 1000
 _HEAD = f"{FORMAT}\n".encode()
 _READABLE = (_HEAD, b"backup/1\n")
@@ -73,12 +76,15 @@ _NAME = re.compile(r"([a-z]+)/([0-9]{8})(?:/([0-9]{20})(?:-([0-9a-f]+)(/[0-9]{8}
 
 @attrs.frozen
 class Branch:
-    """The record of a branch, which is created before its other objects."""
+    """Describes a branch of a backup: the log that one data directory has uploaded after `start`.
+
+    This record is created before the other objects of the branch.
+    """
 
     number: int
-    """Counts from 1."""
+    """The number of the branch in its backup, counted from 1."""
     backup_id: str
-    """The same in all branches of a backup."""
+    """The random id of the backup, which is the same in all of its branches."""
     owner: str
     """Identifies the data directory that writes the branch."""
     format: str
@@ -86,21 +92,25 @@ class Branch:
     time_ms: int
     """When the branch was opened."""
     start: LogId
-    """The entry after which its ranges begin."""
+    """The log entry after which the entries of the branch begin."""
     parent: int = 0
-    """The branch that it continues, which may have expired; 0 if there is none."""
+    """The number of the branch that this branch continues, which may have expired; 0 for none."""
     fork: int = 0
-    """The index up to which the parent's entries are its history. Entries after this index and up
-    to `start` were never shipped: that is a gap, and no damage."""
+    """The log index up to which the parent's entries are the history of this branch. Entries after
+    this index and up to `start` were never shipped, which is a gap and not damage.
+    """
 
     @property
     def continues_parent(self) -> bool:
-        """Whether it has a parent, and no gap after that."""
+        """Whether the branch has a parent, and continues the parent's log without a gap."""
         return bool(self.parent) and self.fork == self.start.index
 
     @property
     def is_fence(self) -> bool:
-        """Whether it only asks for the backup; its owner has no log yet, and so no `Note.place`."""
+        """Whether this is an empty branch that only tells the previous writer to stop.
+
+        The directory that creates such a fence has no log yet, so `owner` lacks its `Note.place`.
+        """
         return self.owner.endswith("-") and not self.parent
 
 
@@ -127,68 +137,72 @@ class Manifest:
     created_ms: int
     size_bytes: int
     parts: Parts
-    """Together they are the tar archive of `snapshots.send_files`."""
+    """The objects that together hold the snapshot, as the tar archive of `snapshots.send_files`."""
     log_bytes: int = 0
     """About the size of the log between the previous snapshot and this one."""
     branch: Branch | None = None
     follows: Sequence[int] = ()
-    """An ancestor and its last index that counts, if the branches between have no whole snapshot.
-    Expiry then need not read their records."""
+    """The nearest ancestor branch with a complete snapshot, and the last log index of that branch
+    which belongs to this history; empty if not needed. It lets expiry skip the records of the
+    branches in between.
+    """
 
 
 @attrs.frozen
 class Mark:
-    """What a writer notes about once a minute. The next mark replaces it."""
+    """The content of a backup mark, the object that a writer replaces about once a minute."""
 
     branch: Branch | None = None
     settled: int = 0
-    """The ranges up to this index are not merged again."""
+    """The log index up to which the branch's ranges are final, and are not merged again."""
     settings: dict[str, Any] = attrs.field(factory=dict)
-    """What the writer's node tells the next one that restores itself."""
+    """The settings that the writer's node passes on to a node that starts with `auto_restore`."""
 
 
 class Range(NamedTuple):
-    """What the name of a range tells."""
+    """The log indexes in the name of a range, which is an object with consecutive log entries."""
 
     first: int
     last: int = 0
-    """0 unless it was merged."""
+    """The last log index of a merged range; 0 for any other range, whose name does not have it."""
 
 
 @attrs.define
 class Listing:
-    """The objects of a branch, in ascending order."""
+    """The objects that a listing shows for one branch of a backup, each kind in ascending order."""
 
     has_record: bool = False
     ranges: list[int] = attrs.field(factory=list)
-    """The first index of each range that was not merged."""
+    """The first log index of each range of log entries that has not been merged with others."""
     merged: list[Range] = attrs.field(factory=list)
     ends: list[int] = attrs.field(factory=list)
     closings: list[int] = attrs.field(factory=list)
     copies: dict[int, list[int]] = attrs.field(factory=dict)
-    """The numbers of the manifests at each index."""
+    """The copy numbers of each snapshot's manifests, by the snapshot's log index. A snapshot has
+    several manifests if it was uploaded several times.
+    """
     parts: list[tuple[int, str]] = attrs.field(factory=list)
-    """The index of its snapshot or range, and the name of each part."""
+    """For each part, the log index of the snapshot or range that it belongs to, and its name."""
 
     @property
     def snapshots(self) -> list[int]:
-        """The index of each snapshot."""
+        """The log index of each snapshot in the branch."""
         return [*self.copies]
 
     @property
     def reach(self) -> int:
-        """The highest index that the name of a range or a snapshot shows; 0 if there is none."""
+        """The highest log index in the names of the branch's ranges and snapshots, or 0."""
         return max([0, *self.ranges[-1:], *(one.last for one in self.merged), *self.copies])
 
     def holding(self, index: int) -> list[Range]:
-        """Return the ranges that may have an entry, those that reach farthest first."""
+        """Return the ranges that may hold the entry at `index`; the farthest-reaching is first."""
         merged = [one for one in self.merged if one.first <= index <= one.last]
         at = bisect_right(self.ranges, index)
         shipped = [Range(first) for first in self.ranges[max(0, at - 1) : at]]
         return sorted(merged, key=lambda one: -one.last) + shipped
 
     def after(self, one: Range) -> Range | None:
-        """Return the range that probably continues another."""
+        """Return the range that probably follows the range `one` in the log, or None."""
         at = bisect_right(self.ranges, one.last or one.first)
         firsts = [other.first for other in self.merged if other.first > (one.last or one.first)]
         firsts = firsts[:1] + self.ranges[at : at + 1]
@@ -201,27 +215,27 @@ def branch_name(branch: int) -> str:
 
 
 def range_name(branch: int, first_index: int, last_index: int = 0) -> str:
-    """Return the name of a range; only that of a merged one has its last index."""
+    """Return the name of a log range; only a merged range has its last index in its name."""
     return f"log/{branch:08}/{first_index:020}" + f"-{last_index:020}" * bool(last_index)
 
 
 def end_name(branch: int, last_index: int) -> str:
-    """Return the name of the object that marks how far a branch reaches."""
+    """Return the name of a backup mark, which shows that a branch reaches `last_index`."""
     return f"ends/{branch:08}/{last_index:020}"
 
 
 def closing_name(branch: int, last_index: int) -> str:
-    """Return the name of a closing object."""
+    """Return the name of the object that says that a writer accepts nothing after an index."""
     return f"closed/{branch:08}/{last_index:020}"
 
 
 def saving_name(branch: int, last_index: int) -> str:
-    """Return the name of the closing object that announces a snapshot."""
+    """Return the name of the object that tells a successor to wait for a last snapshot."""
     return f"{closing_name(branch, last_index)}-saving"
 
 
 def list_closings(target: BackupTarget, branch: int) -> Sequence[str]:
-    """Return the names of a branch's closing objects."""
+    """Return the names of the objects that say that a branch's writer has stopped writing."""
     return target.list(f"closed/{branch:08}/")
 
 
@@ -231,7 +245,7 @@ def manifest_name(branch: int, index: int, copy: int = 0) -> str:
 
 
 def new_parts_prefix(branch: int, index: int) -> str:
-    """Return a prefix that no earlier, interrupted upload has used."""
+    """Return a name prefix for the parts of an upload, which no earlier upload has used."""
     return f"parts/{branch:08}/{index:020}-{secrets.token_hex(8)}"
 
 
@@ -241,12 +255,12 @@ def part_name(prefix: str, number: int) -> str:
 
 
 def list_branches(target: BackupTarget, prefix: str = "") -> dict[int, Listing]:
-    """Return the objects under a prefix by branch, oldest first; other names are left out."""
+    """List a backup's objects under a prefix, by branch number; unknown names are left out."""
     return by_branch(target.list(prefix))
 
 
 def by_branch(names: Iterable[str]) -> dict[int, Listing]:
-    """Do what `list_branches` does, with sorted names."""
+    """Group sorted object names by branch, oldest branch first; unknown names are left out."""
     found: dict[int, Listing] = defaultdict(Listing)
     for name in names:
         match (parsed := _NAME.fullmatch(name)) and parsed.groups():
@@ -259,7 +273,8 @@ def by_branch(names: Iterable[str]) -> dict[int, Listing]:
             case ("ends", branch, str(index), None, None):
                 found[int(branch)].ends.append(int(index))
             case ("closed", branch, str(index), None, None) if int(branch) in found:
-                # Alone, it is no branch: the expiry of 0.5.0 leaves it behind.
+                # A closing object alone does not make a branch, because the expiry of release 0.5.0
+                # leaves such objects behind.
                 found[int(branch)].closings.append(int(index))
             case ("snapshots", branch, str(index), copy, None) if (copy or "0").isdecimal():
                 found[int(branch)].copies.setdefault(int(index), []).append(int(copy or 0))
@@ -269,7 +284,7 @@ def by_branch(names: Iterable[str]) -> dict[int, Listing]:
 
 
 def seal(name: str, content: bytes) -> bytes:
-    """Return the bytes of an object."""
+    """Return the stored bytes of an object: the format line, the checksum, and the content."""
     return b"".join((_HEAD, _checksum(name, content), content))
 
 
@@ -344,12 +359,12 @@ def read_branch(target: BackupTarget, number: int) -> Branch:
 
 
 def write_mark(target: BackupTarget, branch: int, index: int, mark: Mark) -> None:
-    """Create a mark."""
+    """Create the backup mark that shows that a branch reaches `index`."""
     write_object(target, end_name(branch, index), encode(_fields(mark)))
 
 
 def read_mark(target: BackupTarget, branch: int, index: int) -> Mark:
-    """Return a mark."""
+    """Read the backup mark of a branch at `index`; a backup mark of `backup/1` is empty."""
     if not (content := read_object(target, end_name(branch, index))):
         return Mark()
     fields = decode(content)
@@ -382,7 +397,7 @@ def _fields(value: Any) -> Any:
 
 
 def encode_range(blocks: Iterable[EntryBlock]) -> bytes:
-    """Return the content of a range of consecutive blocks; times are run-length encoded."""
+    """Encode consecutive blocks of log entries as one range; times are run-length encoded."""
     return encode(
         [
             (
@@ -397,14 +412,14 @@ def encode_range(blocks: Iterable[EntryBlock]) -> bytes:
 
 
 def join_ranges(contents: Iterable[bytes]) -> bytes:
-    """Return the content of a range with the entries of several consecutive ones."""
+    """Join the encoded contents of consecutive log ranges into the content of one range."""
     return encode([row for content in contents for row in decode_prefix(content)])
 
 
 def write_range(
     target: BackupTarget, branch: int, blocks: list[EntryBlock]
 ) -> tuple[bytes, list[str]]:
-    """Create a range; return what `read_content` would."""
+    """Upload log entries as one range; return its content, and its parts' names if it is large."""
     first_index, content, names = blocks[0].first_index, encode_range(blocks), []
     stored = content
     if len(content) > _INLINE_BYTES:
@@ -418,7 +433,7 @@ def write_range(
 
 
 def parts_of_range(target: BackupTarget, branch: int, first_index: int) -> list[str]:
-    """Return the names of the parts of a range; none unless it is a large one."""
+    """Return the names of the parts of a log range; only a large range is stored in parts."""
     return _parts_in(read_object(target, range_name(branch, first_index)))
 
 
@@ -428,7 +443,7 @@ def _parts_in(stored: bytes) -> list[str]:
 
 
 def read_content(target: BackupTarget, name: str) -> tuple[bytes, list[str]]:
-    """Return the content of a range, and the names of its parts if it is a large one."""
+    """Download a log range; return its content, and its parts' names if it is stored in parts."""
     if names := _parts_in(content := read_object(target, name)):
         content = b"".join(read_object(target, one) for one in names)
     return content, names
@@ -440,7 +455,7 @@ def count_entries(content: bytes) -> int:
 
 
 def decode_range(content: bytes, first_index: int) -> list[EntryBlock]:
-    """Return the entries of a range, with small blocks joined."""
+    """Decode the content of a log range into blocks of entries, and join small blocks."""
     blocks: list[EntryBlock] = []
     for term, runs, commands, envelopes in decode_prefix(content):
         times: list[tuple[int, int]] = []
@@ -456,5 +471,8 @@ def decode_range(content: bytes, first_index: int) -> list[EntryBlock]:
 
 
 def read_range(target: BackupTarget, branch: int, first: int, last: int = 0) -> list[EntryBlock]:
-    """Return the entries of a range; the next range begins after the last of them."""
+    """Download and decode the log range that begins at the index `first`.
+
+    The next range begins after the last of the returned entries.
+    """
     return decode_range(read_content(target, range_name(branch, first, last))[0], first)

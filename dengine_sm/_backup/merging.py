@@ -1,4 +1,4 @@
-"""Merges the ranges of a branch, so that their number follows the size of the log."""
+"""Merges small log ranges, so that the number of objects depends only on the size of the log."""
 
 from __future__ import annotations
 
@@ -10,21 +10,22 @@ from dengine_sm._backup.ranges import LARGE_BYTES, Extent, KnownRanges
 from dengine_sm.backup import BackupTarget
 
 LEAST_SHIPMENTS = 32
-"""Fewer are not worth the requests of a merge."""
+"""The fewest new log ranges that are merged. Fewer are not worth the requests of a merge."""
 
 
 class Merger:
-    """Joins consecutive ranges into objects of up to `PART_BYTES`, which are then settled.
+    """Joins the consecutive log ranges of a branch into objects of up to `PART_BYTES`.
 
-    Until one is full, the new shipments are joined with each range before them that is not larger
-    than all that follows it. So a byte is copied a few times, and a few ranges are not settled.
+    A full object is never merged again. Until an object is full, the new ranges are joined with
+    each earlier range that is not larger than all ranges after it together. So each byte is copied
+    only a few times, and only a few ranges are left to merge.
 
     Args:
         target: the backup.
-        branch: the writer's own.
-        known: its ranges.
+        branch: the number of the writer's own branch.
+        known: what the writer knows of the ranges in that branch.
         delete: deletes objects.
-        settled: see `Mark.settled`.
+        settled: the log index up to which the ranges are not merged again.
     """
 
     def __init__(
@@ -39,7 +40,11 @@ class Merger:
         self.settled = settled
 
     def merge(self, listing: layout.Listing, end: int) -> Iterator[None]:
-        """Merge the ranges before the one that ends at `end`; yield before each that is read."""
+        """Merge the listed ranges, apart from the last range, which ends at the index `end`.
+
+        This yields before it downloads a range and after each full object, so that the caller can
+        upload new log entries in between.
+        """
         shipped = [Range(first) for first in listing.ranges if self.settled < first <= end][:-1]
         listed = shipped + [one for one in listing.merged if self.settled < one.first]
         group: dict[Range, Extent] = {}
@@ -51,7 +56,7 @@ class Merger:
             if (extent := self._known.extent(self._target, self._branch, one)) is None:
                 continue
             if extent.last <= reach and self._is_covered(extent, group):
-                covered.append(one)  # by a merge that was interrupted
+                covered.append(one)  # an interrupted merge has copied it, but not deleted it
                 continue
             is_large = not one.last and extent.size_bytes >= LARGE_BYTES
             size_bytes += PART_BYTES if is_large else extent.size_bytes
@@ -71,7 +76,11 @@ class Merger:
         return any(one.first <= extent.first and extent.last <= one.last for one in group)
 
     def _replace(self, group: dict[Range, Extent], covered: list[Range]) -> str:
-        """Return the name of the one range that is left of a group."""
+        """Merge a group of ranges into one range, and return the name of that range.
+
+        The merged ranges are deleted, and so are the `covered` ranges, which an earlier merge
+        copied.
+        """
         names, extents = [*map(self._name, group)], [*group.values()]
         kept, replaced = "".join(names[:1]), [*map(self._name, covered)]
         if len(names) > 1:
@@ -86,7 +95,7 @@ class Merger:
 
 
 def _youngest(group: dict[Range, Extent]) -> dict[Range, Extent]:
-    """Return the end of a group that is worth merging."""
+    """Return the newest ranges of a group that are worth merging now; none if too few are new."""
     if len(shipped := [one for one in group if not one.last]) < LEAST_SHIPMENTS:
         return {}
     items, size_bytes = [*group.items()], 0

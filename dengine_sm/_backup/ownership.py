@@ -1,4 +1,4 @@
-"""Decides which data directory may write a backup; others gather the facts, and act on it.
+"""Decides which data directory may write a backup; other modules gather the facts and act.
 
 A directory remembers its backup in the file `.backup`. That name begins with a dot, because release
 0.3.0 refuses a directory with any other unknown file.
@@ -44,30 +44,36 @@ _IF_MOVED = "if it was moved and replaces that one, stop it, and run 'dengine-sm
 
 @attrs.frozen
 class Note:
-    """The content of `.backup`."""
+    """What a data directory remembers about its backup, in the file `.backup`."""
 
     target: str = ""
     """Where the directory is shipped to, without secrets; empty if it is not shipped."""
     token: str = ""
-    """The random part of `Branch.owner`."""
+    """A random id of the data directory, which together with `place` makes up `Branch.owner`."""
     place: str = ""
     """The inode numbers of the directory and its log, which a copy does not have."""
     has_branch: bool = False
-    """Whether it has written to the target, so that an empty target is a loss."""
+    """Whether the directory has written to the target, so that an empty target means a loss."""
     refusal: str = ""
-    """Why it may not write to the target. Its log may be purged since, so this is final."""
+    """Why the directory may not write to the target; empty if it may. A refusal is final, because
+    the directory's log may have been purged since.
+    """
     behind_since_ms: int = 0
     """During an outage, when the backup last had all entries."""
     may_take_over: bool = False
-    """Whether the directory may open a branch after that of another directory. Only the operator
-    knows that the other one has stopped for good, and says so, as with `restore --take-over`."""
+    """Whether this directory may take the backup over from another data directory. Only the
+    operator knows that the other directory's node has stopped for good, and says so, as with
+    `restore --take-over`.
+    """
     backup_id: str = ""
-    """The backup that it was restored from; empty for any other source."""
+    """The id of the backup that the directory was restored from; empty for any other source."""
     parent: int = 0
     fork: int = 0
-    """The branch and the index that it was restored from."""
+    """With `parent`, the branch and the log index that the directory was restored from."""
     end: Sequence[int] = ()
-    """The branch and the index at which the backup ended then; empty if the restore went back."""
+    """The branch and the log index at which the backup ended when the directory was restored. It is
+    empty if the operator chose an earlier point.
+    """
 
     @property
     def owner(self) -> str:
@@ -75,18 +81,21 @@ class Note:
         return f"{self.token}-{self.place}"
 
     def with_target(self, target: str) -> Note:
-        """Return the note for another target, without what it knows of the present one."""
+        """Return this note with a new target, and without the facts about the present target."""
         return attrs.evolve(self, target=target, has_branch=False, refusal="", behind_since_ms=0)
 
 
 def place_of(directory: Path) -> str:
-    """Return the present `Note.place`; device numbers change with a reboot or a mount."""
+    """Return the inode numbers of a data directory and its log, which tell it from its copies.
+
+    Device numbers are left out, because they change with a reboot or a mount.
+    """
     with storage_errors(directory, "open"):
         return f"{directory.stat().st_ino}-{(directory / 'log').stat().st_ino}"
 
 
 def read_note(directory: Path) -> Note:
-    """Return the note of a data directory; an empty one if it has none.
+    """Read what a data directory remembers about its backup; an empty `Note` without the file.
 
     Raises:
         StorageError: the file is damaged, or has another version.
@@ -100,7 +109,7 @@ def read_note(directory: Path) -> Note:
 
 
 def write_note(directory: Path, note: Note) -> None:
-    """Replace the note of a data directory, durably."""
+    """Durably replace the file in which a data directory remembers its backup."""
     write_file(directory / NOTE_FILE, encode([1, attrs.asdict(note)]))
 
 
@@ -108,10 +117,11 @@ def takeover_note(source: Branch | None, index: int, *, goes_back: bool, is_bump
     """Return the note with which a restored directory may replace the writer of a backup.
 
     Args:
-        source: the branch that it was restored from; None for any other source.
-        index: the position that it was restored to.
+        source: the branch that the directory was restored from; None for any other source.
+        index: the log index that the directory was restored to.
         goes_back: whether the operator has chosen to abandon the commits after that position.
-        is_bumped: whether its state differs from that of the source, and so continues no history.
+        is_bumped: whether the restored state differs from the state in the source, as after
+            `--bump-revision`, and so continues no history.
     """
     if source is None:
         return Note(may_take_over=True)
@@ -122,17 +132,24 @@ def takeover_note(source: Branch | None, index: int, *, goes_back: bool, is_bump
 
 @attrs.frozen
 class Seen:
-    """What a target has shown. A fact that was not looked up counts in the directory's favor."""
+    """The facts about a backup target from which `decide` tells whether a directory may write.
+
+    The default of each fact, which stays if it was not looked up, does not forbid writing.
+    """
 
     outage: str = ""
     """Why the target could not be read."""
     has_objects: bool = False
-    """Whether it has any object of a backup; only needed without `newest`."""
+    """Whether the target has any object of a backup; this matters only if `newest` is None."""
     newest: Branch | None = None
     end: tuple[int, ...] = ()
-    """The branch and the first index of the newest range or snapshot; needed with `Note.end`."""
+    """The branch and the highest log index in the name of the newest range or snapshot. It is
+    compared with `Note.end`, to notice that the backup has grown since a restore.
+    """
     foreign_index: int | None = None
-    """The position of an entry in the directory's own branch that the local log does not have."""
+    """The log index of an entry that the directory's branch of the backup has and the local log
+    lacks; None if there is no such entry.
+    """
     has_gap: bool = False
     """Whether the local log was purged beyond the end of the directory's own branch."""
 
@@ -165,11 +182,11 @@ def decide(
     """Decide whether a data directory may write a backup, and where.
 
     Args:
-        note: of the directory.
-        seen: None if the target has not been asked.
+        note: what the directory remembers about its backup.
+        seen: the facts about the target; None if the target has not been asked.
         empty_dir: the directory's path, if it held nothing at this start.
         place: the directory's present inode numbers, if they were looked up; see `Note.place`.
-        format: of its state machine, once that is open.
+        format: the format of the directory's state machine; None until that is open.
     """
     if place not in ("", note.place):
         return _refuse(
@@ -202,7 +219,11 @@ def restore_command(target: str, path: Path) -> str:
 
 
 def _for_empty_directory(path: Path, target: str, seen: Seen) -> Decision:
-    """Start no empty service in the place of one whose disk was lost."""
+    """Decide for an empty data directory, which may stand for a disk that was lost.
+
+    It is refused if the target has a backup or cannot be checked, so no empty service replaces one
+    that had data.
+    """
     if seen.outage:
         return _refuse(
             f"{path}: is empty, and its backup cannot be checked, so this may be a lost disk: "

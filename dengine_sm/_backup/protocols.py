@@ -14,22 +14,24 @@ from dengine_sm.snapshots import PublishedSnapshot
 
 
 class Gate(Protocol):
-    """Ends the writing of a node that hands its backup over; the backup's thread uses it."""
+    """Lets the backup's thread stop a node's writes when another instance takes over."""
 
     is_closed: bool
-    """Once this is set, no further append begins."""
+    """Whether the node refuses writes. Once this is set, no further append to the log begins."""
     appends: int
-    """How many appends are under way."""
+    """How many appends to the log are under way."""
     end_jobs: Callable[[float], Coroutine[Any, Any, None]]
-    """Ends the timers and the tasks; running tasks get so many seconds to commit their outcomes."""
+    """Ends the node's timers and tasks. Its argument is the number of seconds that running tasks
+    get to commit their outcomes.
+    """
 
 
 class ShippedNode(Protocol):
-    """What the shipper needs of a node."""
+    """The parts of a node that its continuous backup uses."""
 
     @property
     def gate(self) -> Gate | None:
-        """None unless the node hands its backup over."""
+        """The gate that stops the node's writes for a handover; None without `auto_restore`."""
 
     @property
     def data_dir(self) -> Path: ...
@@ -51,17 +53,23 @@ class ShippedNode(Protocol):
     async def take_snapshot(self) -> PublishedSnapshot: ...
 
     async def take_last_snapshot(self) -> PublishedSnapshot:
-        """Take a snapshot that has the whole log; the gate is closed."""
+        """Take a snapshot at the end of the log, after the node has stopped accepting writes."""
 
     def settings(self) -> dict[str, Any]:
-        """Return what a node that restores itself from this backup has to know."""
+        """Return the settings that a node needs when it restores itself from this backup."""
 
     def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
-        """Return how many starts are retained now; more after a restart, which `is_extra`."""
+        """Return how many snapshots the backup retains, given the age and the size of each.
+
+        `is_extra` says that the newest snapshot is due only to a restart, which retains more.
+        """
 
 
 class BackupClock(Protocol):
-    """All times and waits of the backup. The node's clock will not do: its users may stop it."""
+    """The source of all times and waits of the backup.
+
+    The backup does not use the node's clock, because users may replace that with a manual clock.
+    """
 
     def now(self) -> float:
         """Return monotonic seconds."""
@@ -73,7 +81,7 @@ class BackupClock(Protocol):
         """Block until the time has passed, or the event is set."""
 
     async def wait(self, seconds: float, future: asyncio.Future[Any]) -> None:
-        """Return when the time has passed, or the future is done; never cancel it."""
+        """Return when the time has passed or the future is done, without cancelling the future."""
 
 
 class RealClock:

@@ -1,4 +1,4 @@
-"""What a writer knows of the ranges in its backup, so that it seldom reads one."""
+"""Caches what a writer knows of the log ranges in its backup, so that it seldom downloads any."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from dengine_sm._backup.catalog import LOST
 from dengine_sm.backup import BackupTarget, ObjectExistsError
 
 LARGE_BYTES = 1 << 20
-"""A shipment of this size is not merged."""
+"""A log range that was uploaded with at least this size is never merged with others."""
 _KEPT_BYTES = 8 << 20
 
 
 class Extent(NamedTuple):
-    """The facts about a range that this process has shipped, or has read and verified."""
+    """The log indexes, size and parts of a log range that this process has uploaded or verified."""
 
     first: int
     last: int
@@ -25,16 +25,16 @@ class Extent(NamedTuple):
 
 
 class KnownRanges:
-    """Has the extent of each range by its name, and the content of some that will be merged."""
+    """Caches the extents of a backup's log ranges, and the contents of some that will be merged."""
 
     def __init__(self) -> None:
         self.extents: dict[str, Extent | None] = {}
-        """None for a range that is damaged, or has a missing part."""
+        """The extent of each known range by name; None if it is damaged or has a missing part."""
         self._contents: dict[str, bytes] = {}
         self._kept_bytes = 0
 
     def add(self, name: str, extent: Extent, content: bytes) -> None:
-        """Note a range."""
+        """Remember the extent of a range, and its content if that is merged later and fits."""
         self.release(name)
         self.extents[name] = extent
         is_merged_later = extent.size_bytes < LARGE_BYTES or "-" in name
@@ -43,21 +43,21 @@ class KnownRanges:
             self._kept_bytes += len(content)
 
     def release(self, name: str) -> None:
-        """Drop the content of a range."""
+        """Drop the cached content of a range, but keep its extent."""
         self._kept_bytes -= len(self._contents.pop(name, b""))
 
     def forget(self, name: str) -> None:
-        """Drop all about a range."""
+        """Drop both the extent and the cached content of a range."""
         self.release(name)
         self.extents.pop(name, None)
 
     def keep_only(self, names: Container[str]) -> None:
-        """Forget all other ranges."""
+        """Forget every range whose name is not in `names`."""
         for name in [one for one in self.extents if one not in names]:
             self.forget(name)
 
     def extent(self, target: BackupTarget, branch: int, one: layout.Range) -> Extent | None:
-        """Return the extent of a range, which may have to be read; None if it is lost."""
+        """Return a range's extent, from the cache or the target; None if missing or damaged."""
         if (name := layout.range_name(branch, *one)) not in self.extents:
             try:
                 content, parts = layout.read_content(target, name)
@@ -69,7 +69,7 @@ class KnownRanges:
         return self.extents[name]
 
     def content(self, target: BackupTarget, name: str) -> bytes:
-        """Return the content of a range, which may have to be read."""
+        """Return the content of a range from the cache, or else download it."""
         try:
             return self._contents.get(name) or layout.read_content(target, name)[0]
         except LOST:
@@ -77,10 +77,12 @@ class KnownRanges:
             raise
 
     def create(self, target: BackupTarget, branch: int, one: layout.Range, content: bytes) -> None:
-        """Create a merged range, and verify it, so that it may replace others."""
+        """Upload a merged range and read it back, so that the ranges in it may be deleted."""
         name = layout.range_name(branch, *one)
         try:
-            with suppress(ObjectExistsError):  # with the same entries, or damaged
+            # An existing object of this name has the same entries, or the read below finds it
+            # damaged.
+            with suppress(ObjectExistsError):
                 layout.write_object(target, name, content)
             layout.read_object(target, name)
         except LOST:

@@ -1,4 +1,4 @@
-"""The history in a continuous backup, read beside its writer. Nothing is changed.
+"""Reads the history in a continuous backup while its writer may be running. Nothing is changed.
 
 A reader repeats its first request for 3 s, and each later one for 60 s. It then fails with the
 target's error, and never reports an outage as damage. A missing or damaged object has this effect
@@ -75,14 +75,15 @@ def despite_expiry(read: Callable[[], T]) -> T:
 
 
 class InContinuousBackup:
-    """A `Source` that shows a branch and its ancestors, as they were when it was created.
+    """Reads the history of one branch of a backup and its ancestors, as of the last listing.
 
-    A start is known by its index alone, and has the term 0, so that no manifest is read before it
-    is needed. Damage then affects only the positions that depend on the damaged object.
+    It implements `Source` of `_history/source.py`, where a start is a snapshot or the empty state.
+    A start is identified by its log index alone, and has the term 0, so that no manifest is read
+    before it is needed. Damage then affects only the log indexes that depend on the damaged object.
 
     Args:
         target: the backup.
-        scratch: for downloaded snapshots.
+        scratch: a directory for downloaded snapshots and log ranges.
         number: the branch; None for the current one.
         omits_old_branches: leaves out the branches before the newest whole snapshot.
     """
@@ -106,10 +107,11 @@ class InContinuousBackup:
         self._show(names, number)
 
     def _settled(self, names: Sequence[str]) -> Sequence[str]:
-        """List the backup again if a branch or a snapshot has come or gone during a listing.
+        """Return the backup's object names, listed again if a branch or snapshot came or went.
 
-        A listing is not atomic. It may lack both a new snapshot and the objects that have expired
-        because of it. It may still lack ranges, which `_range_with` looks for again.
+        A listing is not atomic, so `names` may lack both a new snapshot and the objects that have
+        expired because of it. The result may still lack log ranges, which `_range_with` looks for
+        again.
         """
         for _ in range(_RETRIES):
             listed = [name for name in names if name.startswith(_OUTLINE)]
@@ -131,19 +133,28 @@ class InContinuousBackup:
         self.branch = self._spans[-1].branch
         self.format = self.branch.format
         self._snapshots: dict[int, list[Span]] = {}
-        """The spans that have a snapshot at each index, newest first."""
+        """For each log index with a snapshot, the `Span` of each branch that has that snapshot, the
+        newest branch first.
+        """
         for span in reversed(self._spans):
             for index in span.snapshots:
                 self._snapshots.setdefault(index, []).append(span)
         self._published: dict[int, PublishedSnapshot | None] = {}
 
     def refresh(self) -> None:
-        """Show the current branch as it is now; only its own record is read a second time."""
+        """List the backup again, and switch to its current branch as it is now.
+
+        Of the records that were read before, only that of the branch read so far is downloaded
+        again.
+        """
         self._known.pop(layout.branch_name(self.branch.number), None)
         self._show(self._target.list(""), None)
 
     def _current(self) -> list[Span]:
-        """Skip the branches whose writer stopped before it had shipped anything."""
+        """Return the spans of the newest branch that can be restored, and of its ancestors.
+
+        A branch is skipped if nothing was uploaded to it and it does not continue its parent.
+        """
         for number in reversed(self.numbers[1:]):
             last = (spans := self._lineage(number))[-1]
             has_shipped = last.listing.reach or last.least_end > last.branch.start.index
@@ -163,11 +174,14 @@ class InContinuousBackup:
         return ExpiredError(f"{self.name}: objects have expired while they were read; try again")
 
     def _with_data(self) -> list[int]:
-        """Leave out the fences of takeovers, and the branches of writers that were idle."""
+        """Return the numbers of the branches that have log entries or snapshots.
+
+        This leaves out the empty branches that takeovers and idle writers have created.
+        """
         return [number for number, listing in self._listings.items() if listing.reach]
 
     def other_branches(self) -> str:
-        """Describe which branch is read; return nothing if no other has data."""
+        """Return a hint that names the other branches with data; empty if there are none."""
         others = _some([one for one in self._with_data() if one != self.branch.number])
         return others and (
             f"this is branch {self.branch.number}, opened at {shown(self.branch.time_ms)}. The "
@@ -175,18 +189,24 @@ class InContinuousBackup:
         )
 
     def branch_at(self, index: int) -> layout.Branch:
-        """Return the branch that has a position."""
+        """Return the branch in this history to which a log index belongs."""
         return [one.branch for one in self._spans if one.branch.start.index <= index][-1]
 
     def parent_at(self, index: int) -> int:
-        """Return the newest branch that adds to the state at the last position."""
+        """Return the number of the branch that a new branch after `index` takes as its parent.
+
+        That is the newest branch that has a snapshot, or that begins before `index`.
+        """
         adding = [one for one in self._spans if one.branch.start.index < index or one.snapshots]
         return (adding[-1] if adding else self._spans[0]).branch.number
 
     def starts(self) -> list[LogId]:
-        """Return the snapshots, after the empty state, apart from those that have begun to expire.
+        """Return the states from which the log can be replayed, oldest first.
 
-        A rule of the store deletes by age, so it may take a part or a range before the manifest.
+        These are the empty state and the snapshots, apart from those that are partly deleted.
+
+        A lifecycle rule of the store deletes by age, so it may delete a part or a log range of a
+        snapshot before the snapshot's manifest.
         """
         first, indexes = self._spans[0], sorted(self._snapshots)
         if not first.branch.start.index:
@@ -214,7 +234,10 @@ class InContinuousBackup:
         return not next(later).listing.holding(index + 1)
 
     def unbroken(self, starts: list[LogId], last: int) -> list[LogId]:
-        """Leave out the starts from which a position cannot be reached, and warn of the cause."""
+        """Return the snapshots in `starts` from which the index `last` can still be reached.
+
+        Each snapshot that is left out because of a missing or damaged object causes a warning.
+        """
         reached = [one for one in starts if one.index <= last]
         for start, following in zip(reversed(reached[:-1]), reversed(reached), strict=False):
             try:
@@ -245,7 +268,7 @@ class InContinuousBackup:
         return None
 
     def time_at(self, start: LogId) -> int:
-        """Return the time of a start, or of the entry after it; 0 if those objects are damaged."""
+        """Return the time of the snapshot at `start`, or of the next entry; 0 if both are lost."""
         with suppress(*DAMAGE):
             if (manifest := self._manifest(start)) and manifest.time_ms:
                 return manifest.time_ms
@@ -253,7 +276,7 @@ class InContinuousBackup:
         return 0
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
-        """Download the snapshot of a start."""
+        """Return the snapshot at `start`, which is downloaded once; None for the empty state."""
         if start.index not in self._published:
             self._published[start.index] = self.fetch(start, self._fetched, self.report)
         return self._published[start.index]
@@ -261,7 +284,10 @@ class InContinuousBackup:
     def fetch(
         self, start: LogId, directory: Path, report: Callable[[int], object]
     ) -> PublishedSnapshot | None:
-        """Publish the snapshot of a start in a store; `report` gets the size of each part."""
+        """Download the snapshot at `start` into the snapshot store in `directory`.
+
+        `report` is called with the size of each part. The result is None for the empty state.
+        """
 
         def contents(parts: layout.Parts) -> Iterator[bytes]:
             for content in self._downloads.parts(parts):
@@ -286,7 +312,7 @@ class InContinuousBackup:
         return None
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
-        """Yield the entries after a start."""
+        """Yield the log entries after the entry `start`."""
         last = start.index
         try:
             for span in self._spans:
@@ -301,7 +327,10 @@ class InContinuousBackup:
             self._downloads.join()
 
     def _blocks_in(self, span: Span, last: int) -> Iterator[EntryBlock]:
-        """Read the range with the next entry, again and again, to skip none."""
+        """Yield the entries of a span after the index `last`.
+
+        Each step looks up the range that holds the next entry, so a missing range is never skipped.
+        """
         least_end = span.least_end
         while last < least_end:
             for block in self._range_with(span, last + 1):
@@ -311,7 +340,11 @@ class InContinuousBackup:
                 last = max(last, block.last_id.index)
 
     def _range_with(self, span: Span, index: int) -> list[EntryBlock]:
-        """Return a range that has an entry; the listed ones may be outdated or incomplete."""
+        """Return the entries of a range that holds the entry at `index`.
+
+        The listing may be outdated or incomplete, so the branch is listed again if no listed range
+        has it.
+        """
         number, errors = span.branch.number, dict[layout.Range, Exception | None]()
         listing, prefix = span.listing, f"log/{number:08}/"
         for is_relisted in (False, *[True] * _RETRIES):
@@ -338,7 +371,11 @@ class InContinuousBackup:
             one = span.listing.after(one)
 
     def _require_retained(self, start: LogId) -> None:
-        """Raise `ExpiredError` if a start is gone; the writer deletes it before what it needs."""
+        """Raise `ExpiredError` if the writer has deleted the snapshot at `start` since the listing.
+
+        The writer deletes a manifest before the objects that its snapshot needs. So while the
+        manifest exists, a missing object is damage and not expiry.
+        """
         if start.index not in self._snapshots:  # a takeover reads on from any position
             if not (earlier := [one for one in self.starts() if one.index <= start.index]):
                 raise self._expired()
@@ -355,7 +392,10 @@ class InContinuousBackup:
             raise self._expired()
 
     def unfinished(self) -> list[str]:
-        """Name the manifests that snapshot parts are waiting for, or have lost."""
+        """Return the name of the missing manifest of each snapshot that has only parts.
+
+        Such an upload is under way or was interrupted, or its manifest is lost.
+        """
         listing, names = self._listings[number := self.branch.number], set()
         for index, part in listing.parts:
             if index not in listing.snapshots:
@@ -367,7 +407,7 @@ class InContinuousBackup:
 
 
 def _some(numbers: list[int]) -> str:
-    """List the last few numbers."""
+    """Format the last few branch numbers for a message, and say how many more there are."""
     text, more = ", ".join(map(str, numbers[-_SHOWN_BRANCHES:])), len(numbers) - _SHOWN_BRANCHES
     return f"{text}, and {more} more from {numbers[0]} on" if more > 0 else text
 

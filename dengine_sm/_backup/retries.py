@@ -20,15 +20,20 @@ from dengine_sm.backup import (
 T = TypeVar("T")
 
 BRIEF_S = 3.0
-"""The deadline of a writer, which then reports an outage, and of a reader's first request."""
+"""For how long a backup's writer repeats a request before it reports an outage. A reader repeats
+its first request for the same time.
+"""
 READ_S = 60.0
-"""The deadline of a reader that has begun, and would lose its work."""
+"""For how long a reader repeats each request after its first, since a failure would lose its work.
+"""
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
 _SINGLE_DELETES = 8
 
 
 class RetryingTarget:
-    """A `BackupTarget` with both optional methods, which repeats the requests of another.
+    """Wraps a `BackupTarget`, and retries its requests while it is unavailable.
+
+    It always has `list_from` and `delete_many`, even if the wrapped target lacks them.
 
     Args:
         target: any target.
@@ -50,11 +55,15 @@ class RetryingTarget:
         """Whether `list_from` is cheaper than `list`."""
         is_bulk = targets.optional(target, SupportsBulkDelete) is not None
         self.most_deletes = MAX_DELETED_NAMES if is_bulk else _SINGLE_DELETES
-        """So many names keep a `delete_many` short."""
+        """The most names that a caller should pass to `delete_many`, so that the call stays short.
+        """
         self._around: Callable[[Callable[[], Any]], Any] = operator.call
 
     def through(self, around: Callable[[Callable[[], Any]], Any]) -> RetryingTarget:
-        """Return a target that hands each request to a function, which may do other work first."""
+        """Return a copy of this target that makes each request by calling `around(request)`.
+
+        `around` may do other work first, such as uploading new log entries.
+        """
         other = copy.copy(self)
         other._around = around
         return other

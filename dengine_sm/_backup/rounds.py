@@ -30,29 +30,37 @@ from dengine_sm.errors import DEngineError, StorageError
 from dengine_sm.snapshots import PublishedSnapshot
 
 RETRY_S = 0.8
-"""The time after a round that has failed, at most."""
+"""The longest pause before a failed upload of the log is tried again."""
 SILENT_S = 10.0
-"""A request that takes longer counts as an outage."""
+"""A request to the target that takes longer than this counts as an outage."""
 _TASKS_SHARE = 0.2
-"""The part of a successor's patience that running tasks get to end."""
+"""The time that running tasks get to end in a handover, as a share of the time for which the
+successor waits.
+"""
 _APPEND_POLL_S = 0.002
 
 logger = logging.getLogger("dengine_sm.backup")
 
 
 class Abandoned(BaseException):
-    """Ends the shipping for this run of the node, through all retries."""
+    """Ends the backup's thread for this run of the node.
+
+    It is no `Exception`, so that no retry loop catches it.
+    """
 
 
 class Rounds:
-    """Is created on the node's event loop, which reads its attributes; one thread calls `run`.
+    """Uploads the new log entries to the backup in periodic rounds, and tracks the progress.
+
+    The node's event loop creates it and reads its attributes; only the backup's thread calls `run`.
 
     Args:
-        node: is backed up.
-        note: of its data directory.
+        node: the node that is backed up.
+        note: what the node's data directory remembers about its backup.
         target: returns the target, which may have to be opened.
         clock: tells the time.
-        interval_s: the lag is at most this time between two rounds, plus the duration of a round.
+        interval_s: the time between two rounds. The lag is at most this time, plus the duration of
+            a round.
     """
 
     def __init__(
@@ -69,42 +77,49 @@ class Rounds:
         """For how long a request is repeated before it counts as an outage."""
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
         self.format = ""
-        """Of the state machine; set before the first round."""
+        """The format of the state machine, which the shipper sets before the first round."""
         self.writer: BranchWriter | None = None
-        """None after a failure, so that the next round finds its place in the target again."""
+        """The writer of the branch. It is None after a failure, so that the next round asks the
+        target again where the branch ends.
+        """
         self._branch: Branch | None = None
         self.known = KnownRanges()
         self.shipped = self.reached = 0
-        """What is reported, and the known end of the branch."""
+        """`shipped` is the log index that the status reports as restorable, and `reached` is the
+        last log index that is known to be in the branch.
+        """
         self.refusal = ""
         """Why the directory may not write the backup; no retry changes that."""
         self._has_handed_over = False
-        """Whether the next instance gets every commit, as far as this one can tell."""
+        """Whether the successor has got every commit of this node, as far as this node can tell."""
         self._errors: dict[str, str] = {}
-        """Why the "log" is not shipped, the "upkeep" has failed, or there is a "loss"."""
+        """The present errors by subject. The subject "log" is the upload of the log, "upkeep" is
+        the work between rounds, and "loss" is an object that has vanished from the backup.
+        """
         self.is_stopping = False
         """Whether the node accepts no more commands, and stops."""
         self.caught_up_s = note.behind_since_ms / 1000 or clock.wall()
         self.due_s = -math.inf
-        """When the next round is due."""
+        """When the next upload of the log is due, on the backup's clock."""
         self._busy_since_s = math.inf
         self.first_round: asyncio.Future[None] = self._loop.create_future()
-        """Is done when a round has ended, in whatever way."""
+        """Is done when the first round has ended, whether it succeeded or failed."""
         self.abandoned = threading.Event()
-        """Is set when the node has stopped waiting for the thread."""
+        """Is set when the node has stopped waiting for the backup's thread, which then has to end.
+        """
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether the node has stopped waiting for the thread."""
+        """Whether the node has stopped waiting for the backup's thread."""
         return self.abandoned.is_set()
 
     @cached_property
     def target(self) -> RetryingTarget:
-        """The target, which may have to be opened."""
+        """The backup target with retries, which is opened at the first access."""
         return RetryingTarget(self._open(), self._clock, lambda: self.patience_s, self.pause)
 
     def pause(self, seconds: float) -> None:
-        """Sleep, unless the node stops waiting for this thread."""
+        """Sleep in the backup's thread; raise `Abandoned` if the node stops waiting for it."""
         self._clock.sleep(seconds, self.abandoned)
         self.require_wanted()
 
@@ -121,7 +136,7 @@ class Rounds:
 
     @property
     def is_failing(self) -> bool:
-        """Whether requests fail or hang; a loss alone is no such outage."""
+        """Whether requests to the target fail or hang; a vanished object alone does not count."""
         return self.is_silent or self.has_failed("log") or self.has_failed("upkeep")
 
     def has_failed(self, subject: str) -> bool:
@@ -129,17 +144,19 @@ class Rounds:
         return subject in self._errors
 
     def waiting(self, index: int) -> int:
-        """Count the entries after an index; none if an idle node has only noted the time."""
+        """Count the log entries after an index; 0 if all of them only note the time."""
         last, heartbeats = self._node.log.last_log_id.index, self._node.heartbeats
         return 0 if index + 1 in heartbeats and last in heartbeats else max(0, last - index)
 
     def run(self, now: float, is_urgent: bool = False, is_check: bool = False) -> BranchWriter:
-        """Ship what the log has if that is due, and report the outcome.
+        """Run one round: upload the new log entries if that is due, and return the writer.
 
         Args:
-            now: the present.
-            is_urgent: whether to ship at once, heartbeats too, and to mark the end.
-            is_check: whether an idle node makes its requests too, and the end is marked.
+            now: the present time of the backup's clock.
+            is_urgent: whether to upload at once, also entries that only note the time, and to write
+                a backup mark.
+            is_check: whether a check of the backup follows. Even an idle node then confirms that
+                the branch is its own, and a backup mark is written if there are new commands.
 
         Raises:
             Abandoned: the backup belongs to another directory, or the node has stopped.
@@ -150,7 +167,11 @@ class Rounds:
         return self._attempt(partial(self._ship, is_due, is_urgent, is_check))
 
     def fence(self, index: int) -> None:
-        """Make sure that the branch is still this writer's, before ranges up to an index go."""
+        """Confirm that the branch is still this writer's, before ranges up to `index` are deleted.
+
+        This also moves the backup mark to at least `index`, so that a second writer of the branch
+        notices the deletion.
+        """
         self._attempt(partial(self._ship, False, False, True, index))
 
     def _attempt(self, ship: Callable[[], BranchWriter]) -> BranchWriter:
@@ -175,7 +196,7 @@ class Rounds:
         return writer
 
     def give_up(self, error: OtherWriterError) -> NoReturn:
-        """End the shipping for good."""
+        """Record that the backup belongs to another directory, and raise `Abandoned`."""
         logger.log(logging.INFO if self._has_handed_over else logging.ERROR, "%s", error)
         self.refusal = str(error)
         with suppress(StorageError):
@@ -223,7 +244,10 @@ class Rounds:
             self._progress()
 
     def _confirm(self, writer: BranchWriter) -> None:
-        """Raise `OtherWriterError` if there is a fence, after any handover."""
+        """Raise `OtherWriterError` if another directory has opened a newer branch.
+
+        A node with `auto_restore` first hands the backup over to that directory.
+        """
         try:
             writer.confirm()
         except OtherWriterError:
@@ -248,20 +272,25 @@ class Rounds:
                 self._has_handed_over = successor is None or successor.fork == writer.end
 
     def _close(self, writer: BranchWriter, gate: Gate) -> None:
-        """Refuse further commands, ship the rest, and create the closing object."""
+        """Refuse further commands, upload the rest of the log, and tell a successor so."""
         gate.is_closed = True
-        while gate.appends:  # their commands will be acknowledged
+        while gate.appends:  # these commands will be acknowledged, so the backup needs them
             self.pause(_APPEND_POLL_S)
         if not writer.is_closed:
             self._copy_log(writer)
             if writer.is_restorable:  # otherwise a successor restores an earlier branch
-                # A stopping node has taken its snapshot by now, or has left that to a worker.
+                # A stopping node has taken its snapshot by now, or has left that to the next
+                # primary worker.
                 is_at_hand = not self.is_stopping or self._stored_snapshot(writer.end) is not None
                 writer.close(offers_snapshot=self.hands_over_state and is_at_hand)
 
     @property
     def hands_over_state(self) -> bool:
-        """Whether a successor needs a snapshot, since its code may give commands other results."""
+        """Whether this node leaves a snapshot for the instance that takes the backup over.
+
+        A custom machine needs it, since the successor's code may give replayed commands other
+        results.
+        """
         return self._node.gate is not None and not is_built_in(self.format)
 
     def _stored_snapshot(self, index: int) -> PublishedSnapshot | None:
@@ -269,7 +298,10 @@ class Rounds:
         return newest if newest and newest.metadata.last_included.index == index else None
 
     def last_snapshot(self, index: int) -> PublishedSnapshot:
-        """Return a snapshot at the end of a closed log; raise `TimeoutError` if it is too late."""
+        """Return a snapshot at `index`, the end of the log after the node has stopped writing.
+
+        This raises `TimeoutError` if taking the snapshot takes longer than a successor waits.
+        """
         return self._stored_snapshot(index) or asyncio.run_coroutine_threadsafe(
             self._node.take_last_snapshot(), self._loop
         ).result(saving_s(self._interval_s))
@@ -300,7 +332,7 @@ class Rounds:
 
     @contextmanager
     def requesting(self) -> Iterator[None]:
-        """Count the time in the block towards `is_silent`."""
+        """Treat the block as a request to the target, which counts as an outage if it hangs."""
         self._progress()
         try:
             yield
@@ -308,7 +340,7 @@ class Rounds:
             self._busy_since_s = math.inf
 
     def _progress(self) -> None:
-        """Note that a request begins."""
+        """Note that a request to the target begins, so that `is_silent` counts from now."""
         self.require_wanted()
         self._busy_since_s = self._clock.now()
 
@@ -319,7 +351,10 @@ class Rounds:
             raise Abandoned
 
     def report(self, subject: str, error: Exception | None) -> None:
-        """Log the beginning and the end of an outage, once each."""
+        """Record an error, or with None a success, for a subject such as the upload of the log.
+
+        The beginning and the end of an outage are each logged once.
+        """
         had_failed, name = bool(self._errors), self.note.target
         if error is None:
             self._errors.pop(subject, None)
@@ -333,11 +368,13 @@ class Rounds:
             trace = None if isinstance(error, DEngineError) else error
             text = "the backup to %s is failing; commits go on, and the log is kept: %s"
             logger.error(text, name, error, exc_info=trace)
-            with suppress(StorageError):  # so that the next host reports the whole lag
+            # The start of the lag is stored, so that the next primary worker reports the whole lag.
+            with suppress(StorageError):
                 self._remember(behind_since_ms=int(self.caught_up_s * 1000))
 
     def _remember(self, **changes: Any) -> None:
         note = attrs.evolve(self.note, **changes)
-        if note != self.note and not self.is_abandoned:  # another node may have the lock by then
+        # Once this thread is abandoned, another node may have locked the directory.
+        if note != self.note and not self.is_abandoned:
             write_note(self._node.data_dir, note)
             self.note = note

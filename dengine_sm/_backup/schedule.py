@@ -23,56 +23,73 @@ from dengine_sm.snapshots import PublishedSnapshot
 T = TypeVar("T")
 
 CHECK_S = 61.0
-"""The time between two checks. An idle node makes no other requests, except to find a fence."""
+"""The time between two checks of the backup. An idle node makes no other requests, except to look
+for a successor.
+"""
 _NAMES_PER_CHECK = 20_000
-"""A backup with more objects, as one that was never merged, is listed less often in proportion."""
+"""A backup with more objects than this is checked less often, in proportion to its size. A backup
+that was never merged can have that many.
+"""
 RETRY_UPKEEP_S = 30.0
 CLOSE_S, BRIEF_CLOSE_S = 10.0, 1.0
-"""How long a close waits for a target that has not failed; and in an outage, or for upkeep that
-the next run can do as well."""
+"""How long a stopping node waits for its backup. The brief time applies during an outage, and to
+work that the next run of the node can do as well.
+"""
 _POLL_S = 0.05
 
 logger = logging.getLogger("dengine_sm.backup")
 
 
 class Schedule:
-    """One thread calls `step`; any thread may ask for a `flush` or a `close`."""
+    """Decides when the backup's thread uploads the log and snapshots, and checks the backup.
+
+    Only that thread calls `step`; any thread may call `flush` or `close`.
+    """
 
     def __init__(self, node: ShippedNode, rounds: Rounds, clock: BackupClock) -> None:
         self._node, self._rounds, self._clock = node, rounds, clock
         self.wake = threading.Event()
-        """Is set when a step is due before the time that the last one has returned."""
+        """Is set to wake the backup's thread before the time that the last `step` has returned."""
         self._flushes: deque[tuple[bool, Future[Exception | None]]] = deque()
         self._is_flushing = self._is_uploading = self._owes_expiry = False
         self._keeper: Keeper | None = None
         self._merging: Iterator[None] | None = None
-        """The merges that the last check has made possible, while some are left."""
+        """The remaining steps of merging the log ranges that the last check has listed, or None."""
         self._check_due_s = self._retry_s = -math.inf
-        """When a check is due, and when the upkeep may go on after a failure."""
+        """When the next check is due, and when uploads of snapshots, checks and merges may resume
+        after a failure.
+        """
         self._closing_s = math.inf
-        """When the node began to close."""
+        """When the node began to stop; infinity while it runs."""
         self.is_checked = False
-        """Whether a check of this run has ended; all runs may be too short for a later one."""
+        """Whether the backup has been checked since the node started. A stopping node waits for the
+        first check, because every run of the node may be too short for a periodic check.
+        """
         self.is_overdue = False
         """Whether a check has asked for a snapshot that is not uploaded yet."""
         self._is_renewing = False
-        """From such a check until the expiry after the upload, which no later run would do."""
+        """Whether a check has asked for a snapshot, and the expiry after its upload is still to
+        come. A stopping node waits for that expiry, because no later run would do it.
+        """
         self._has_shipped_rest = self._has_tried_expiry = False
 
     def flush(self, erases: bool) -> Future[Exception | None]:
-        """Have the next step do a `Shipper.flush`; the result is what has failed, if anything."""
+        """Have the next step upload the whole log; the future's result is the error, or None.
+
+        With `erases`, that step also deletes the history before the newest snapshot.
+        """
         self._flushes.append((erases, done := Future[Exception | None]()))
         self.wake.set()
         return done
 
     def close(self) -> None:
-        """Make the next step the last one."""
+        """Tell the backup's thread that the node is stopping, so that its next step is the last."""
         self._closing_s, self._rounds.patience_s = self._clock.now(), CLOSE_S
         self._rounds.is_stopping = True
         self.wake.set()
 
     def step(self, now: float) -> float | None:
-        """Do what is due; return when the next step is, or None after the last one."""
+        """Do the work that is due; return the time of the next step, or None at the end."""
         due_s = self._step(now)
         if due_s is None and (writer := self._rounds.writer) and writer.is_saving:
             with suppress(Abandoned):
@@ -94,7 +111,10 @@ class Schedule:
         return None if is_last else self._due_s()
 
     def _leave_snapshot(self, writer: BranchWriter) -> None:
-        """Upload the snapshot that a closed branch has announced; no commit depends on it."""
+        """Upload the last snapshot, for which the writer has told a successor to wait.
+
+        A failure loses no commit, because the successor then replays the log.
+        """
         rounds, since = self._rounds, self._node.log.bytes_since
 
         def while_awaited(request: Callable[[], T]) -> T:
@@ -110,11 +130,11 @@ class Schedule:
                 snapshot = while_awaited(partial(rounds.last_snapshot, writer.end))
                 target = rounds.target.through(while_awaited)
                 Keeper(target, rounds, writer, self._clock.wall).upload(snapshot, log_bytes)
-        except Exception as exc:  # also a bug of the machine
+        except Exception as exc:  # this includes a bug in the state machine
             text = "%s: gets no last snapshot, so the next instance replays the log: %r"
             logger.warning(text, rounds.note.target, exc)
         rounds.require_wanted()
-        with suppress(Exception):  # the successor's wait is limited
+        with suppress(Exception):  # if this fails, the successor's wait times out
             writer.end_saving()
 
     def _due_s(self) -> float:
@@ -124,9 +144,10 @@ class Schedule:
         return min(self._rounds.due_s, max(upkeep_s, self._retry_s))
 
     def _ship(self, now: float, is_urgent: bool, erases: bool) -> Exception | None:
-        """Ship the log, and then do the upkeep; return what has failed."""
+        """Upload the log, and then maintain the backup; return the error, or None."""
         rounds, may_keep = self._rounds, erases or now >= self._retry_s
-        snapshot, index = self._newest()  # read first, so that the round reaches it
+        # The snapshot is looked up before the round, so that the round uploads the log up to it.
+        snapshot, index = self._newest()
         is_wanted = self._closing_s == math.inf or self.is_overdue or not self.is_checked
         is_check = may_keep and now >= self._check_due_s and is_wanted
         try:
@@ -135,7 +156,7 @@ class Schedule:
             return exc
         if not may_keep:
             return None
-        if not writer.is_restorable:  # the round may have taken the first one
+        if not writer.is_restorable:  # the round may have taken the branch's first snapshot
             snapshot, index = self._newest()
         first = writer.branch.start.index + writer.has_start
         if not max(first, writer.snapshot + 1) <= index <= writer.end:
@@ -144,12 +165,13 @@ class Schedule:
             self._keep(writer, snapshot, is_check, index if erases else None)
         except OtherWriterError as exc:
             if self._node.gate:
-                with suppress(Exception):  # the round has reported it
+                with suppress(Exception):  # the round has reported its error
                     rounds.fence(0)  # this hands the backup over
             rounds.give_up(exc)
         except Exception as exc:
             self._merging, self._check_due_s = None, -math.inf
-            is_replaced = snapshot is not None and not snapshot.directory.exists()  # by newer ones
+            # The node may have deleted the snapshot meanwhile, because it has newer snapshots.
+            is_replaced = snapshot is not None and not snapshot.directory.exists()
             if not erases and (is_replaced or isinstance(exc, OutdatedError)):
                 return None
             self._retry_s = self._clock.now() + RETRY_UPKEEP_S
@@ -164,14 +186,14 @@ class Schedule:
         is_check: bool,
         erased: int | None,
     ) -> None:
-        """Upload a new snapshot, check and heal the backup, and delete what is covered."""
+        """Upload a new snapshot, check and repair the backup, and delete or merge old objects."""
         rounds, keeper = self._rounds, self._keeper
         if keeper is None or keeper.branch != writer.branch:
             target = rounds.target.through(self._request)
             keeper = self._keeper = Keeper(target, rounds, writer, self._clock.wall)
             self._merging, is_check = None, is_check or self._closing_s == math.inf
         if snapshot and not self.is_checked and writer.is_restorable:
-            self._heal(keeper)  # tells whether a close has to wait for the upload
+            self._heal(keeper)  # the check tells whether a stop has to wait for the upload
         if snapshot and snapshot.metadata.last_included.index > writer.snapshot:
             self._upload(keeper, snapshot)
         if is_check := is_check or snapshot is not None or erased is not None:
@@ -193,11 +215,12 @@ class Schedule:
             rounds.report("upkeep", None)
 
     def _expire(self, keeper: Keeper) -> bool:
-        """Delete the history that a new snapshot has displaced; tell whether there was any."""
+        """Delete the history that is beyond the retention after a new snapshot; tell if any was."""
         is_first, self._has_tried_expiry = not self._has_tried_expiry, True
         if self._owes_expiry:
             return keeper.expire(self._node.kept_count)
-        # A displaced writer deletes nothing for its last snapshot, so its successor has to.
+        # A writer that was replaced deletes nothing after its last snapshot, so its successor has
+        # to.
         is_owed = is_first and self._rounds.hands_over_state
         return is_owed and keeper.expire(partial(self._node.kept_count, is_extra=True))
 
@@ -224,7 +247,7 @@ class Schedule:
         self._rounds.run(self._clock.now(), is_urgent=True)
 
     def _heal(self, keeper: Keeper) -> None:
-        """Check the backup, and upload a snapshot if it has lost objects, or has an old one."""
+        """Check the backup; upload a new snapshot if objects are lost or a snapshot is overdue."""
         rounds = self._rounds
         for is_first in True, False:
             self._merging = None
@@ -265,26 +288,34 @@ class Schedule:
         return self._clock.now() > self._closing_s + BRIEF_CLOSE_S
 
     def _between_requests(self) -> None:
-        """Run the round that has become due; a long upload does not delay the log."""
+        """Upload the new log entries if that is due, so that long work does not delay the log.
+
+        This runs between the requests of a snapshot's upload, a check or a merge. It raises
+        `Abandoned` if a stopping node need not finish that work.
+        """
         rounds, now = self._rounds, self._clock.now()
         rounds.require_wanted()
-        # The next host need not wait for a snapshot, unless it is overdue or a restore needs it.
+        # The next primary worker need not wait for the upload of a snapshot, unless the snapshot is
+        # overdue or a restore needs it.
         is_late, may_wait = self._is_late(), self.is_checked and not self._is_renewing
         is_announced = rounds.writer is not None and rounds.writer.is_saving
         gives_up = is_late and may_wait and bool(rounds.shipped) and not is_announced
         is_urgent = gives_up or (is_late and not self._has_shipped_rest)
         if is_urgent or now >= rounds.due_s:
-            with suppress(Exception):  # the round has reported it
+            with suppress(Exception):  # the round has reported its error
                 rounds.run(now, is_urgent)
                 self._has_shipped_rest = is_late
         if gives_up and rounds.writer and rounds.writer.is_restorable:
             raise Abandoned
 
     def _request(self, request: Callable[[], T]) -> T:
-        """Make a request of the upkeep; an upload does not start over after an outage.
+        """Make one request for a snapshot's upload, a check or a merge, after any due round.
 
-        An upload is read back as one stream, which cannot be suspended. So it stays within one
-        step, and the rounds that become due meanwhile run from here.
+        During an upload, the request is repeated through an outage, so the upload does not start
+        over.
+
+        An upload is read back as one stream, which cannot be suspended. So the whole upload happens
+        within one step, and the rounds that become due meanwhile run from here.
         """
         while True:
             self._between_requests()

@@ -43,7 +43,9 @@ from dengine_sm.files import make_directory, storage_errors
 T = TypeVar("T")
 
 START_S, EMPTY_START_S = 3.0, 20.0
-"""How long a start waits for a new target, and how long if the data directory is empty."""
+"""How long a starting node waits for the answer of a new target. The longer time applies if the
+data directory is empty.
+"""
 
 logger = logging.getLogger("dengine_sm.backup")
 
@@ -89,14 +91,18 @@ def checked_target(config: NodeConfig, has_own_log: bool) -> str:
 
 
 def shown_target(where: str, name: str) -> str:
-    """Return a target as a user can pass it to a command; `name` is that of the opened target."""
+    """Return a backup target for messages, in a form that a user can pass to a command.
+
+    `where` is the configured text, and `name` is the name of the opened target. Secrets are masked.
+    """
     return masked(inputs.unquote(where)) if inputs.scheme(name) else name
 
 
 class Shipper:
     """The node's side of the backup: starts and ends the thread, and reports how far it has come.
 
-    It does nothing unless `open` finds a target, in the configuration or in the directory's note.
+    The shipper does nothing unless `open` finds a target, in the configuration or in the data
+    directory's file `.backup`.
     """
 
     def __init__(
@@ -106,19 +112,19 @@ class Shipper:
         self._log_dir = node.data_dir / "log"
         self._target: BackupTarget | None = None
         self._rounds: Rounds | None = None
-        """None without a backup."""
+        """The rounds that upload the log; None if the node has no backup."""
         self._thread: asyncio.Future[None] | None = None
         self._is_first = False
-        """Whether this start has given the directory its target."""
+        """Whether this is the first start of the data directory with its present backup target."""
 
     async def open(self) -> None:
-        """Find the target, and refuse a start that would lose data; precedes the log's opening.
+        """Find the backup's target, and refuse a start of the node that would lose data.
 
-        The node calls it only if the log is in the data directory.
+        The node calls this before it opens the log, and only if the log is in the data directory.
 
         Raises:
             DataLossError: the directory is empty, but the backup has data or is out of reach.
-            ConfigError: the target is new to the directory, and belongs to another one.
+            ConfigError: the target is new to the directory, and belongs to another directory.
         """
         path, where = self._node.data_dir, self._section.target
         old = await in_thread(read_note, path)
@@ -154,12 +160,16 @@ class Shipper:
             self._node, note, lambda: self._opened(note), self._clock, self._section.interval_s
         )
         rounds.refusal = decide(note, None, place=place).reason
-        if rounds.refusal and self._node.gate is None:  # a gate refuses the start instead
+        # With `auto_restore`, the node refuses to start instead.
+        if rounds.refusal and self._node.gate is None:
             logger.error("%s: no backup is made: %s", path, rounds.refusal)
         self._schedule = Schedule(self._node, rounds, self._clock)
 
     def _place(self) -> str:
-        """Tell the directory from its copies; device numbers change with a reboot or a mount."""
+        """Return the inode numbers that tell the data directory from its copies.
+
+        The result is empty if the log's directory is missing.
+        """
         with storage_errors(self._log_dir, "open"):
             if self._node.is_new:
                 make_directory(self._log_dir)
@@ -208,7 +218,11 @@ class Shipper:
         return bool(list_branches(target, "branches/") or list_branches(target))
 
     async def start(self, format: str) -> None:
-        """Begin to ship; the first start with a target waits briefly for its branch."""
+        """Start the backup's thread.
+
+        With a new target or `auto_restore`, this waits briefly until the thread has opened its
+        branch.
+        """
         if (rounds := self._rounds) and not rounds.refusal:
             rounds.format = format
             self._thread = in_daemon(self._run, "dengine-sm-backup")
@@ -220,7 +234,10 @@ class Shipper:
             self._clock.sleep(max(0.0, due_s - self._clock.now()), self._schedule.wake)
 
     async def close(self) -> None:
-        """Ship what is left, within a bounded time; the next start ships the rest."""
+        """Upload the rest of the log, and end the backup's thread.
+
+        The wait is bounded; the next start of the node uploads whatever is left.
+        """
         rounds, thread, self._thread = self._rounds, self._thread, None
         try:
             if rounds and thread:
@@ -249,7 +266,9 @@ class Shipper:
             )
 
     async def flush(self, *, erases: bool = False) -> None:
-        """Return once the backup has the log; with `erases`, only from the newest snapshot on.
+        """Return once the backup has the whole log.
+
+        With `erases`, the history before the newest snapshot is also deleted from the backup.
 
         Raises:
             StorageError: the target is out of reach, or belongs to another directory.
@@ -264,18 +283,23 @@ class Shipper:
 
     @property
     def is_displaced(self) -> bool:
-        """Whether another directory has the backup, so that no commit of this one reaches it."""
+        """Whether another directory owns the backup, so that no commit of this node reaches it."""
         return self._rounds is not None and bool(self._rounds.refusal)
 
     def purgeable(self, index: int) -> int:
-        """Return how far the log may be purged, of the entries up to an index."""
+        """Return the index up to which the log may be purged, which is at most `index`.
+
+        Entries that the backup lacks are kept, unless they take too much room.
+        """
         rounds, log = self._rounds, self._node.log
         if rounds is None or rounds.refusal or index < rounds.reached:
             return index
         held_bytes = log.bytes_since(rounds.reached) - log.bytes_since(index)
         free_bytes = shutil.disk_usage(self._node.data_dir).free
         if held_bytes <= min(self._section.max_pending_bytes, free_bytes):
-            return rounds.reached - 1  # the last shipped entry stays, to be compared
+            # The last shipped entry stays, so that a writer can compare it with the end of the
+            # backup.
+            return rounds.reached - 1
         logger.error(
             "%d bytes of the log wait for the backup %s, which is too much room. They are purged, "
             "so the backup will have a gap, and will resume from a new snapshot",

@@ -1,4 +1,4 @@
-"""Keeps a branch restorable: uploads its snapshots, checks it, and deletes what is covered."""
+"""Keeps a branch restorable: uploads its snapshots, checks it, and deletes obsolete objects."""
 
 from __future__ import annotations
 
@@ -23,12 +23,18 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.snapshots import PublishedSnapshot, send_files, verify_archive
 
 SNAPSHOT_AGE_S = 5 * 86400
-"""The newest state depends on no older object, so a store may delete objects after a week."""
+"""The age at which a backup gets a new snapshot. The newest state then depends on no older object,
+so a lifecycle rule of the store may delete objects after a week.
+"""
 _MOST_READS = 256
-"""A check that would read more ranges asks for a snapshot, which also makes a restore quick."""
+"""The most log ranges that a check downloads. If it would need more, it asks for a snapshot
+instead, which also makes a restore quick.
+"""
 _MOST_BRANCHES, _MOST_INHERITED = 64, 90
-"""After the newest snapshot: the branch numbers, of which a takeover uses two, and the ranges of
-earlier branches, which nobody merges. Each takeover reads them, so more ask for a snapshot."""
+"""The most branches, and the most log ranges of earlier branches, that may follow the newest
+snapshot before a check asks for a new snapshot. Each takeover adds two branches and reads all of
+these objects, and nobody merges the ranges of earlier branches.
+"""
 _MOST_WATCHED = 50_000
 
 logger = logging.getLogger("dengine_sm.backup")
@@ -36,20 +42,24 @@ logger = logging.getLogger("dengine_sm.backup")
 
 @attrs.frozen
 class Health:
-    """The result of a check."""
+    """The result of checking whether a backup can be restored."""
 
     loss: str = ""
-    """Why the newest state cannot be restored."""
+    """Why the newest state cannot be restored; empty if it can be."""
     wants_snapshot: bool = True
-    """It is overdue: the backup has lost objects, would soon lose some, or is slow to restore."""
+    """Whether a new snapshot is overdue, because the backup has lost objects, would soon lose some,
+    or is slow to restore.
+    """
 
 
 class Keeper:
-    """Serves one branch, in the thread of the rounds.
+    """Uploads the snapshots of one branch, checks the backup, and deletes obsolete objects.
+
+    It runs in the backup's thread, between the rounds that upload the log.
 
     Args:
         target: the backup; rounds may run before each of its requests.
-        rounds: ship the branch.
+        rounds: the rounds that upload the log to the branch.
         writer: of the branch, at present.
         wall: returns seconds since 1970.
     """
@@ -64,18 +74,23 @@ class Keeper:
         self._target, self._rounds, self._wall = target, rounds, wall
         self.branch, self._number, self._log = writer.branch, writer.branch.number, writer.log
         self._writer, self._end = writer, writer.end
-        """The writer and its end, as of the last check."""
+        """The branch's writer and the last log index in the branch, as of the last check."""
         self._catalog = Catalog(target, {})
         self.count = 0
         """How many objects the last check has listed."""
         self._records: dict[str, Any] = {}
         self._follows: Sequence[int] = ()
         self._watched: set[str] = set()
-        """The names that the last check has listed, and that were not deleted from here."""
+        """The names that the last check has listed, apart from those that this node has deleted
+        since. The next check warns if any of them has vanished.
+        """
         self._merger = Merger(target, self._number, rounds.known, self._delete, writer.settled)
 
     def upload(self, snapshot: PublishedSnapshot, log_bytes: int) -> None:
-        """Copy a snapshot that the ranges have reached, read it back, and write its manifest."""
+        """Upload a snapshot, read it back, and then write its manifest.
+
+        The branch must already have the log up to the snapshot's index.
+        """
         target, metadata, count = self._target, snapshot.metadata, 0
         last, time_ms = metadata.last_included, 0
         with suppress(PurgedError, StorageError):  # the log may be purged meanwhile
@@ -102,10 +117,10 @@ class Keeper:
 
         Args:
             writer: of the branch, at present.
-            is_hurried: tells whether to trust the ranges that are not read yet.
+            is_hurried: tells whether to end early, and trust the ranges that are not read yet.
 
         Raises:
-            OtherWriterError: it has a newer branch.
+            OtherWriterError: the backup has a newer branch.
         """
         self._writer, self._end = writer, writer.end
         self._merger.settled = writer.settled = min(self._merger.settled, writer.end)
@@ -175,7 +190,7 @@ class Keeper:
         )
 
     def _reach(self, span: Span, index: int) -> int:
-        """Return the last index of a range with an entry; 0 if there is none."""
+        """Return the last index of an intact range that holds the entry at `index`, or 0."""
         known, number = self._rounds.known, span.branch.number
         for one in span.listing.holding(index):
             if one.last and layout.range_name(number, *one) not in known.extents:
@@ -186,7 +201,7 @@ class Keeper:
         return 0
 
     def delete_leftovers(self) -> None:
-        """Delete the uploads that the last check has shown to be given up or repeated."""
+        """Delete the objects of abandoned or superseded uploads that the last check has listed."""
         self._delete(expiry.orphans(self._catalog, self._number, self._end, self._parts_of_range))
         self._delete_groups(expiry.replaced_copies(self._catalog, self._number))
 
@@ -199,18 +214,22 @@ class Keeper:
         return parts
 
     def merge(self) -> Iterator[None]:
-        """Merge the ranges that the last check has listed, in small steps."""
+        """Return an iterator that merges the ranges of the last check's listing, in small steps."""
         return self._merger.merge(self._catalog.listings[self._number], self._end)
 
     def expire(self, kept_count: expiry.KeptCount) -> bool:
-        """Delete all that is older than the retained snapshots; tell whether there was any."""
+        """Delete the objects that are older than the retained snapshots; tell if there were any."""
         start = expiry.oldest_retained(self._catalog, self._number, kept_count, self._wall())
         if start:
             self._delete_groups(expiry.before(self._target, self._catalog, *start))
         return start is not None
 
     def erase_before(self, index: int) -> None:
-        """Delete all that an own snapshot covers, also from the middle of a merged range."""
+        """Delete all history before the snapshot at `index` in this branch.
+
+        A merged range that has entries on both sides of the index is rewritten without the older
+        ones.
+        """
         listing, known = self._catalog.listings[self._number], self._rounds.known
         if index not in listing.copies or not self._catalog.is_whole(self._number, index):
             raise StorageError("the newest snapshot is not shipped yet")
@@ -230,7 +249,7 @@ class Keeper:
             self._delete(names)
 
     def _delete(self, names: Sequence[str]) -> None:
-        """Delete objects, unless the branch may have changed since the last check."""
+        """Delete objects; raise `OutdatedError` if the writer was reopened since the last check."""
         if names:
             self._writer.settled = self._merger.settled
             self._rounds.fence(self._end)
@@ -244,7 +263,10 @@ class Keeper:
 
 
 class OutdatedError(StorageError):
-    """The writer has found its place again, and may have shipped ranges anew."""
+    """The listing of the last check is outdated, so nothing may be deleted because of it.
+
+    The writer was reopened since, and may have uploaded ranges again or opened a new branch.
+    """
 
 
 def _in_parts(chunks: Iterator[bytes]) -> Iterator[bytes]:

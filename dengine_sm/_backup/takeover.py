@@ -43,24 +43,28 @@ from dengine_sm.log._version_entries import first_change
 from dengine_sm.snapshots import SnapshotStore
 
 _LOOKS = 50
-"""How often a successor looks for the closing object while it waits."""
+"""How many times a successor polls, while it waits for the previous writer to hand the backup over.
+"""
 _SAVING_S = 20.0
 
 logger = logging.getLogger("dengine_sm.backup")
 
 
 def handover_s(interval_s: float) -> float:
-    """Return how long a successor waits for a writer; a short interval makes no request faster."""
+    """Return how long a successor waits for the previous writer to upload its last commits.
+
+    An interval below the default does not shorten the wait, because it makes no request faster.
+    """
     return 3 * max(interval_s, BackupSection().interval_s)
 
 
 def saving_s(interval_s: float) -> float:
-    """Return how much longer it waits for a snapshot that the writer has announced."""
+    """Return how long a successor waits for a last snapshot that the previous writer announced."""
     return max(_SAVING_S, handover_s(interval_s))
 
 
 def has_backup(target: BackupTarget) -> bool:
-    """Tell whether a target has any object of a backup; an outage raises."""
+    """Tell whether a target has any object of a backup; raise if the target is out of reach."""
     target = _retrying(target, BRIEF_S)
     return bool(layout.list_branches(target, "branches/") or layout.list_branches(target))
 
@@ -72,23 +76,24 @@ def _retrying(target: BackupTarget, patience_s: float) -> RetryingTarget:
 class Takeover:
     """Fills an empty directory with the newest state of a backup, and opens a branch after it.
 
-    The previous writer may be live, as in a rolling deploy. After each shipment, it looks for the
-    record of the next branch, and gives up if that exists. With `auto_restore`, it looks at each
-    interval, and first ships all that it has acknowledged. So the order is:
+    The previous writer may be live, as in a rolling deploy. After each upload, that writer looks
+    for the record of the next branch, and gives up if the record exists. With `auto_restore`, the
+    writer looks at each interval, and first uploads all that it has acknowledged. So the order is:
 
     1. Read the backup, and rehearse the start. A failure up to here leaves the writer alone.
     2. Create the next record as a fence. That branch stays empty, and readers skip it.
     3. Wait for the writer's closing object, for `handover_s` at most.
     4. Read what was shipped meanwhile. That includes all that the writer has reported as shipped.
     5. For a custom machine, wait for the writer's last snapshot, for `saving_s` at most.
-    6. Create the record after the fence, which fails if another takeover has made it its fence.
+    6. Create the record after the fence. This fails if another takeover has put its fence there.
 
     Args:
-        target: has a backup.
-        scratch: for downloads.
+        target: a target that has a backup.
+        scratch: a directory for downloads.
         progress: is called between requests, and may raise to end the restore.
-        silent: the branches whose writers have not answered earlier attempts; this one adds to it.
-            If each attempt waited for them again, two successors would overtake each other forever.
+        silent: the branches whose writers have not answered earlier attempts; this attempt adds to
+            the set. If each attempt waited for those writers again, two successors would overtake
+            each other forever.
     """
 
     def __init__(
@@ -104,7 +109,8 @@ class Takeover:
         self._last = LogId.ZERO
         """The last entry that was read."""
         self._first_format = ""
-        """The format before the first entry; empty if it is that of the branch."""
+        """The machine's format before the first restored entry; empty if the branch has the same.
+        """
 
     def check_format(self, formats: Sequence[str]) -> None:
         """Refuse another application's backup, given the formats that the state machine reads."""
@@ -113,14 +119,18 @@ class Takeover:
             raise ConfigError(text + rename_advice(stored, formats[0]))
 
     def settings(self) -> dict[str, Any]:
-        """Return those of the last writer that has left a sound mark; none for 0.4.0."""
+        """Return the settings in the newest readable backup mark; release 0.4.0 stored none."""
         return self._last_writer()[1]
 
     def _last_writer(self) -> tuple[int, dict[str, Any]]:
-        """Return its branch and its settings. A writer has a mark before its node serves."""
+        """Return the branch number and the settings of the last writer with a readable backup mark.
+
+        A writer creates a backup mark before its node serves, so no later writer has served. The
+        result is `(0, {})` if there is no such writer.
+        """
         target = self._target
         for number, listing in reversed(self._backup.catalog.listings.items()):
-            # A live writer may have replaced the mark that was listed.
+            # A live writer may have replaced the backup mark that was listed.
             for _ in range(3 * bool(ends := listing.ends)):
                 with suppress(*LOST):
                     return number, layout.read_mark(target, number, ends[-1]).settings
@@ -129,7 +139,7 @@ class Takeover:
         return 0, {}
 
     def may_have_writer(self) -> bool:
-        """Tell whether an instance may be serving, which a fence would stop."""
+        """Tell whether the backup's writer may still be serving, which a takeover would end."""
         return not self._is_closed(self._backup.branch.number)
 
     def _is_closed(self, number: int) -> bool:
@@ -151,10 +161,11 @@ class Takeover:
         accept: Callable[[str], None],
         rehearse: Callable[[Path], None] | None = None,
     ) -> None:
-        """Restore and take over.
+        """Restore the backup into a data directory, and make that directory the backup's writer.
 
         Args:
-            data_dir: empty, and locked; the caller empties it again after an error.
+            data_dir: an empty directory that the caller has locked, and empties again after an
+                error.
             accept: is given the format at the log's first entry, and raises if the node cannot
                 start on that.
             rehearse: is given a copy of the restored directory, and raises if no node starts there.
@@ -205,7 +216,10 @@ class Takeover:
             raise ExpiredError(text)
 
     def _wait_for_writer(self) -> bool:
-        """Wait for the closing object; return False if the writer is not one that hands over."""
+        """Wait until the previous writer has uploaded its last commits, or the time is over.
+
+        This returns False at once if that writer has no `auto_restore`, and so does not hand over.
+        """
         number, settings = self._last_writer()
         if "interval_s" not in settings:
             text = (
@@ -229,7 +243,10 @@ class Takeover:
         return True
 
     def _fetch_last_snapshot(self, directory: Path, start: LogId) -> None:
-        """Add the snapshot that spares a custom machine the entries after a start, or warn."""
+        """Download the previous writer's last snapshot, so that a custom machine replays nothing.
+
+        A warning is logged if entries after `start` have to be replayed even so.
+        """
         self._wait_for_snapshot()
         self._refresh()
         cause = "its writer has left no snapshot of them in time"
@@ -260,7 +277,8 @@ class Takeover:
 
     def _open_branch(self, number: int, owner: str, parent: int = 0) -> None:
         self._progress()
-        # The format stays: only a later entry may bring the log to the version of this code.
+        # The new branch keeps the stored format, because only a later version entry may bring the
+        # log to the version of this code.
         facts = self._backup.branch.backup_id or secrets.token_hex(16), owner, self._backup.format
         fork = self._last.index if parent else 0
         branch = Branch(number, *facts, time.time_ns() // 10**6, self._last, parent, fork)
@@ -271,13 +289,13 @@ class Takeover:
             raise ExpiredError(text) from exc
 
     def _fetch_snapshot(self, directory: Path) -> int:
-        """Publish the newest sound snapshot, if there is one, and return its time."""
+        """Download the newest undamaged snapshot into `directory`; return its time, or else 0."""
         for start in reversed(starts := self._backup.starts()):
             try:
                 snapshot = self._backup.fetch(start, directory, lambda _: self._progress())
                 break
             except SnapshotError as exc:
-                if self._backup.omits_old_branches:  # an earlier branch may have a sound one
+                if self._backup.omits_old_branches:  # an earlier branch may have a good snapshot
                     self._backup.omits_old_branches = False
                     self._backup.refresh()
                     return self._fetch_snapshot(directory)
@@ -303,9 +321,9 @@ def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
     """Let a moved directory continue its backup at its next start.
 
     Args:
-        data_dir: locked.
+        data_dir: the moved directory, which the caller has locked.
         where: the target; empty for the one that the directory remembers.
-        reached: an index that its log has.
+        reached: a log index that the directory's log has.
 
     Returns:
         The target's name, and the position at which the backup ends.
@@ -328,7 +346,8 @@ def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
         token, _, place = newest.owner.partition("-")
         if token != note.token:
             _refuse(name, "another data directory writes this backup")
-        # A writer in the original's place compares the end of the backup with the local log.
+        # Opening a writer with the identity of the original directory compares the end of the
+        # backup with the local log.
         original = Note(name, token, place, has_branch=True)
         at_gap = partial(_refuse, name, "this directory's log does not reach back to its end")
         source = Source(data_dir / "log", original, newest.format, reached, at_gap)

@@ -32,7 +32,9 @@ from dengine_sm.plugins import (
 T = TypeVar("T")
 
 SUPPLIED: ContextVar[Mapping[str, Callable[[], BackupTarget]]] = ContextVar("SUPPLIED")
-"""Targets by URL that no plugin registers; the kit gives a node those of a test's fixture."""
+"""Factories of targets that no plugin registers, by URL. The conformance kit uses this to give a
+node the target of a test's fixture.
+"""
 
 
 def open_target(where: str | os.PathLike[str]) -> BackupTarget:
@@ -52,7 +54,8 @@ def open_target(where: str | os.PathLike[str]) -> BackupTarget:
         return load_target(scheme, url)
     except (ValueError, ConfigError) as exc:
         text = without_secrets(f"the backup target is wrong: {exc}", url)
-    raise ConfigError(text)  # raised here, so that it has no context that quotes the URL
+    # The error is raised outside the `except` block, so that it has no context that quotes the URL.
+    raise ConfigError(text)
 
 
 def _directory(text: str) -> Path:
@@ -73,7 +76,9 @@ def plugin_name(where: str) -> str:
 
 
 def check_url(where: str) -> None:
-    """Check a target as a node does, and for what a node tolerates: no `delete`, a shown password.
+    """Check a backup target more strictly than a node does.
+
+    This also refuses a target that has no `delete` or shows a password, which a node tolerates.
 
     Raises:
         ConfigError, PluginError: see `open_target`.
@@ -85,8 +90,9 @@ def check_url(where: str) -> None:
 def optional(target: BackupTarget, protocol: Callable[..., T]) -> T | None:
     """Return a target if it defines the method of an optional protocol itself, and else None.
 
-    A target of 0.4.0 may have that name for another purpose. It may also be a wrapper that changes
-    names and forwards the rest with `__getattr__`, so that the method would bypass it.
+    A target that was written for release 0.4.0 may use the method's name for another purpose. A
+    target may also be a wrapper that changes object names and forwards other attributes with
+    `__getattr__`, so that the forwarded method would bypass the wrapper.
     """
     [(name, expected)] = methods_of(cast("type", protocol)).items()
     if inspect.getattr_static(target, name, expected) is expected:

@@ -1,8 +1,8 @@
 """Copies the log of a data directory into its branch of a backup.
 
-All of it blocks, and runs in one thread. Nothing here is remembered across a failure: the writer
-finds its place again in the target, and compares the last entry there with the local one. That
-resolves a create whose answer was lost, and exposes another writer.
+All calls here block, and run in one thread. Nothing is remembered across a failure: a new writer
+asks the target where the branch ends, and compares the last entry there with the local entry. That
+settles a `create` whose answer was lost, and exposes another writer.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from dengine_sm.log._embedded import Tail, first_id, read_sound
 from dengine_sm.log.contract import PurgedError
 
 _ENTRY_BYTES = 64
-"""About the memory of an entry, apart from its command."""
+"""The approximate memory that a log entry takes, apart from its command."""
 
 
 class OtherWriterError(ConfigError):
@@ -51,7 +51,9 @@ def taken_over(target: BackupTarget, branch: int) -> OtherWriterError:
 
 def survey(target: BackupTarget, note: Note) -> Seen:
     """Return the facts about a target that `decide` needs, apart from those about the local log."""
-    with suppress(*LOST):  # the whole of a backup that was never merged is slow to list
+    # The branch records are tried first, because a backup that was never merged is slow to list in
+    # full.
+    with suppress(*LOST):
         if numbers := layout.list_branches(target, "branches/"):
             newest = layout.read_branch(target, max(numbers))
             if newest.owner == note.owner:
@@ -69,11 +71,11 @@ def survey(target: BackupTarget, note: Note) -> Seen:
 
 
 def enforce(decision: Decision, target: BackupTarget) -> Verdict:
-    """Return a verdict that lets the directory write.
+    """Return the verdict of a decision if it lets the data directory write, and else raise.
 
     Raises:
-        OtherWriterError: it is refused.
-        StorageError: it has to wait.
+        OtherWriterError: the directory is refused.
+        StorageError: the directory has to wait, and ask the target again.
     """
     if decision.verdict is Verdict.REFUSE:
         raise OtherWriterError(target, decision.reason)
@@ -90,21 +92,24 @@ class Source:
     """The directory of the log's files."""
     note: Note
     format: str
-    """Of the state machine."""
+    """The format of the state machine."""
     last_index: int
     new_start: Callable[[], LogId]
-    """Returns the position of a new snapshot, or `ZERO` for a new directory."""
+    """A function that returns the entry after which a new branch begins. It takes a snapshot and
+    returns that snapshot's last entry, or returns `ZERO` for a new data directory.
+    """
     settings: Callable[[], dict[str, Any]] = dict
-    """Returns those of a mark."""
+    """Returns the node's settings, which the writer stores in each backup mark."""
     interval_s: float = 0.0
-    """How often the writer looks for a fence; 0 unless it hands the backup over."""
+    """How often the writer looks for a successor; 0 if the node has no `auto_restore`."""
 
 
 class BranchWriter:
-    """Appends to one branch. After an error, make another with `open`.
+    """Appends log entries to one branch of a backup. After an error, `open` a new writer.
 
-    The writer's mark must exist before each shipment. It is replaced before a range is deleted, so
-    a second writer of the branch either collides with a range, or misses its mark.
+    Before each upload, the writer checks that its backup mark still exists. It replaces the backup
+    mark before a range is deleted. So a second writer of the branch either collides with an
+    existing range, or finds its own backup mark gone.
     """
 
     def __init__(
@@ -121,17 +126,20 @@ class BranchWriter:
         if self._ends:
             self.settled = min((mark := self._read_mark()).settled, self.end)
             if source.interval_s not in (0, mark.settings.get("interval_s")):
-                # A successor waits for as long as the mark tells it to.
+                # The backup mark is rewritten, because its interval tells a successor how long to
+                # wait.
                 target.delete(layout.end_name(branch.number, self._ends.pop()))
                 self.mark()
         else:
             self.mark()
         self.is_closed = False
-        """Whether it has created a closing object."""
+        """Whether this writer has told a successor that the branch has all acknowledged commands.
+        """
         self.is_saving = False
-        """Whether it has told a successor to wait for a snapshot."""
-        # This precedes `confirm`, and a successor creates its fence before it looks for these.
-        # So either the successor waits, or this writer sees the fence before its node serves.
+        """Whether this writer has told a successor to wait for a last snapshot."""
+        # The closing objects of an earlier run are deleted before `confirm` looks for a fence, and
+        # a successor creates its fence before it looks for closing objects. So either the successor
+        # waits, or this writer sees the fence before its node serves.
         if source.interval_s and (closings := layout.list_closings(target, branch.number)):
             target.delete_many(closings)
 
@@ -142,8 +150,8 @@ class BranchWriter:
         """Continue the directory's branch, or open a new one.
 
         Args:
-            target: has the backup, or nothing.
-            source: is copied.
+            target: a target that has the backup, or is empty.
+            source: the data directory that is backed up.
             earlier: the branch that this process has written; its record may have vanished.
             now_ms: the time of a new branch.
 
@@ -179,17 +187,17 @@ class BranchWriter:
 
     @property
     def has_start(self) -> bool:
-        """Whether the branch continues the empty state or its parent, and needs no snapshot."""
+        """Whether the branch continues the empty state or its parent, and so needs no snapshot."""
         return not self.branch.start.index or self.branch.continues_parent
 
     @property
     def is_restorable(self) -> bool:
-        """Whether the branch has had a state that its ranges continue."""
+        """Whether the branch's entries have a base: a snapshot, the parent or the empty state."""
         return bool(self.snapshot) or self.has_start
 
     @property
     def marked(self) -> int:
-        """The index of the branch's mark."""
+        """The log index of the branch's newest backup mark."""
         return self._ends[-1]
 
     def ship(self, known: KnownRanges) -> Iterator[int]:
@@ -209,14 +217,15 @@ class BranchWriter:
 
     def _append(self, blocks: list[EntryBlock], known: KnownRanges) -> int:
         first, number = blocks[0].first_index, self.branch.number
-        known.forget(name := layout.range_name(number, first))  # it may have vanished
+        # An earlier range of this name may have vanished.
+        known.forget(name := layout.range_name(number, first))
         content, parts = layout.write_range(self._target, number, blocks)
         self.end = blocks[-1].last_id.index
         known.add(name, Extent(first, self.end, len(content), parts), content)
         return self.end
 
     def mark(self) -> None:
-        """Record where the ranges end; nothing else would show that the newest are missing."""
+        """Write a backup mark at the branch's end, so a reader notices missing last ranges."""
         if self.end > max(self._ends, default=-1):
             settings, interval_s = self._source.settings(), self._source.interval_s
             settings |= {"interval_s": interval_s} if interval_s else {}
@@ -228,7 +237,8 @@ class BranchWriter:
         """Tell a successor that the branch has every command that this node acknowledges.
 
         Args:
-            offers_snapshot: makes it wait until `end_saving`, unless a snapshot has them all.
+            offers_snapshot: makes the successor wait for a last snapshot until `end_saving`, unless
+                the backup already has a snapshot with all entries.
         """
         if offers_snapshot and self.lacks_last_snapshot():
             layout.write_object(self._target, layout.saving_name(self.branch.number, self.end), b"")
@@ -237,19 +247,26 @@ class BranchWriter:
         self.is_closed = True
 
     def lacks_last_snapshot(self) -> bool:
-        """Tell whether a restore would replay entries."""
+        """Tell whether the backup lacks a snapshot at the branch's last entry.
+
+        A restore would then have to replay entries.
+        """
         branch = self.branch
-        if self.snapshot < self.end == branch.fork:  # an idle writer may have inherited one
+        # An idle writer's parent may have that snapshot.
+        if self.snapshot < self.end == branch.fork:
             return not self._target.list(layout.manifest_name(branch.parent, self.end))
         return self.snapshot < self.end
 
     def end_saving(self) -> None:
-        """Let a successor go on, with the snapshot or without it."""
+        """Tell a successor to stop waiting for the last snapshot, whether it is there or not."""
         self._target.delete(layout.saving_name(self.branch.number, self.end))
         self.is_saving = False
 
     def successor(self) -> Branch | None:
-        """Return the branch that another directory has opened; a fence is none."""
+        """Return the later branch that another directory has opened, or None.
+
+        An empty branch that only tells this writer to stop, a fence, does not count.
+        """
         number = self.branch.number + 1
         with suppress(ObjectMissingError):
             while (branch := layout.read_branch(self._target, number)).is_fence:
@@ -258,25 +275,31 @@ class BranchWriter:
         return None
 
     def drop_old_marks(self) -> None:
-        """Make a second writer of the branch look for its place again."""
+        """Delete all backup marks of the branch but the newest.
+
+        A second writer of the branch then finds its backup mark gone, and has to reopen the branch.
+        """
         if names := [layout.end_name(self.branch.number, one) for one in self._ends[:-1]]:
             self._target.delete_many(names)
             del self._ends[:-1]
 
     def _read_mark(self) -> layout.Mark:
-        with suppress(CorruptionError):  # its name is enough
+        with suppress(CorruptionError):  # a damaged backup mark still has its index in its name
             return layout.read_mark(self._target, self.branch.number, self.marked)
         return layout.Mark()
 
     def require_own(self) -> None:
-        """Raise if the mark is gone, or another backup has replaced this one."""
+        """Raise if this writer's backup mark is gone, or belongs to another directory's backup."""
         try:
             branch = self._read_mark().branch
             owner = (branch or layout.read_branch(self._target, self.branch.number)).owner
         except CorruptionError:
-            return  # another directory's objects would be sound, and the next mark will be
+            # Damage is no sign of another directory, whose objects would be intact. The next backup
+            # mark replaces a damaged one.
+            return
         except ObjectMissingError:
-            numbers = layout.list_branches(self._target, "branches/")  # may tell the cause
+            # If there is a newer branch, the backup mark is gone because of a takeover.
+            numbers = layout.list_branches(self._target, "branches/")
             if (newest := max(numbers, default=0)) > self.branch.number:
                 raise taken_over(self._target, newest) from None
             raise
@@ -284,7 +307,7 @@ class BranchWriter:
             raise OtherWriterError(self._target, "the backup of another directory is there now")
 
     def confirm(self) -> None:
-        """Raise unless a restore would still choose this branch."""
+        """Raise `OtherWriterError` if a newer branch exists, which a restore would choose."""
         if _has_record(self._target, self.branch.number + 1):
             raise taken_over(self._target, self.branch.number + 1)
 
@@ -297,7 +320,10 @@ def _has_record(target: BackupTarget, number: int) -> bool:
 
 
 def _fenced_branch(target: BackupTarget, source: Source, newest: Branch | None) -> Branch | None:
-    """Return the directory's branch if only fences follow it, so that it can still hand over."""
+    """Return the directory's own branch if a successor has asked for the backup but not taken it.
+
+    Only the successor's empty branches, its fences, follow then, so the writer can still hand over.
+    """
     if not (source.interval_s and newest and newest.is_fence):
         return None
     with suppress(*LOST):
@@ -307,14 +333,14 @@ def _fenced_branch(target: BackupTarget, source: Source, newest: Branch | None) 
 
 
 def _has_vanished(target: BackupTarget, branch: Branch, newest: Branch | None) -> bool:
-    """Tell whether no object names a branch any more, and no other has taken its place."""
+    """Tell whether the record of `branch` is gone, and no other writer has taken the backup."""
     if newest is None:
         return max(layout.list_branches(target), default=0) <= branch.number
     return newest.backup_id == branch.backup_id and newest.number < branch.number
 
 
 def _listing_near(target: RetryingTarget, number: int, index: int) -> Listing:
-    """List the marks and snapshots of a branch, and its ranges from one before an index."""
+    """List a branch's backup marks and snapshots, and its ranges from shortly before `index`."""
     prefix, names = f"log/{number:08}/", list[str]()
     for back in (64, 64**2, 64**3, index) if target.can_seek else (index,):
         names = [*target.list_from(prefix, layout.range_name(number, max(0, index - back)))]
@@ -334,10 +360,12 @@ def _compare_end(
         try:
             last = layout.read_range(target, branch.number, *holding[0])[-1][-1]
             end = LogId(last.term, last.index)
-        except LOST:  # its name stays taken, so a new branch goes on from before it
+        # The name of a damaged range stays taken, so a new branch continues from the entry before
+        # that range.
+        except LOST:
             end, is_broken = LogId(0, holding[0].first - 1), True
     if (index := max(found.snapshots, default=0)) > end.index and not is_broken:
-        with suppress(*LOST):  # the ranges before it have vanished
+        with suppress(*LOST):  # the ranges before this snapshot have vanished
             end, last = (
                 Catalog(target, {branch.number: found}).manifest(branch.number, index).last,
                 None,
@@ -353,7 +381,10 @@ def _compare_end(
 
 
 def _shared_entry(target: RetryingTarget, log: Path, parent: int, fork: int) -> LogId | None:
-    """Return the id of the entry at a fork, if the local log continues the parent from there."""
+    """Return the id of the entry at the index `fork`, if the local log can continue `parent` there.
+
+    The result is None if the local log does not reach back that far, or has another entry there.
+    """
     if not parent or (first := first_id(log)).index > fork:
         return None
     if (local := _entry_at(log, fork)) is None:
@@ -364,7 +395,7 @@ def _shared_entry(target: RetryingTarget, log: Path, parent: int, fork: int) -> 
             for block in layout.read_range(target, parent, *one):
                 if block.first_index <= fork <= block.last_id.index:
                     return shared if block[fork - block.first_index] == local else None
-    return shared  # the check finds out whether the parent still leads there
+    return shared  # the next check of the backup finds out whether the parent's log is complete
 
 
 def _is_purged(log: Path, entry: LogId) -> bool:
