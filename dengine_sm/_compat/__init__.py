@@ -1,4 +1,7 @@
-"""Adapters and readers for earlier releases; each is imported only when it is needed.
+"""Adapters and readers for the programs and the data of earlier releases.
+
+`import dengine_sm` loads `api`, `arguments`, `modules` and `old`. Every other module here is
+imported only when it is needed.
 
 These parts of the first 0.1 preview work with a `DeprecationWarning`, and with some differences.
 The warnings of simple renamings, and of settings that have no effect, say all there is to know.

@@ -6,14 +6,17 @@ import sys
 from functools import partial
 from typing import Any
 
-from dengine_sm import errors  # noqa: F401 - it is the lowest layer, so it cannot call `loaded`
+from dengine_sm import errors  # noqa: F401 - loaded now, as it cannot import and call `loaded`
 from dengine_sm._base import deprecation
 from dengine_sm._base.deprecation import ATTACHMENTS, old_arguments, old_members, old_names
 from dengine_sm._compat import arguments, modules, old
 
 
 def install() -> None:
-    """Adapt the modules that are loaded; the others call `loaded` themselves."""
+    """Register the API of earlier releases, and attach it to the modules that are already loaded.
+
+    A module that is imported later calls `deprecation.loaded` itself.
+    """
     deprecation.ADAPTERS.update(
         EarlierBackup="dengine_sm._compat.stored.convert",
         EarlierDirectory="dengine_sm._compat.stored.directory",
@@ -45,7 +48,8 @@ def _attach(name: str, module: Any) -> None:
         case "contract":
             module.Entry.__init__ = arguments.entry_constructor(module.Entry)
         case "application":
-            deprecation.loaded("dengine_sm.application._machine")  # it borrows from its package
+            # That module's old names come from its package, which has only now finished loading.
+            deprecation.loaded("dengine_sm.application._machine")
         case "plugins":
             old_arguments(module.Backend, arguments.of_backend)
         case "files":

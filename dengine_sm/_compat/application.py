@@ -1,7 +1,7 @@
 """`ApplicationStateMachine`: runs an object with `apply`, `get`, `len`, `dump` and `load`.
 
-A snapshot is `records.cbor`, as in d706cf8: a CBOR sequence of `[format, [term, index], time_ms]`
-and one byte string for each record.
+A snapshot is `records.cbor`, as in the first 0.1 preview: a CBOR sequence of
+`[format, [term, index], time_ms]` and one byte string for each record.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _DUPLICATE: Any = old.Outcome.DUPLICATE
 
 
 class _WriteFailedError(StateMachinePoisonedError, StorageError):
-    """The refusal after a disk error, as both versions of the contract name it."""
+    """Refuses calls after a disk error; it has the error class of each version of the contract."""
 
 
 @attrs.define
@@ -72,7 +72,7 @@ class _State:
         return ApplyResult(index, outcome, value)
 
     def dump(self, format: str) -> Iterator[bytes]:
-        """Pin the state now, and encode it lazily."""
+        """Ask the application for its records now, and return an iterator that encodes them."""
         header = [format, [self.last.term, self.last.index], self.time_ms]
         return map(encode, chain([header], map(bytes, self.application.dump())))
 
@@ -112,7 +112,9 @@ class ApplicationStateMachine(BaseStateMachine):
         self._directory_lock = DirectoryLock(self.directory)
         self._lock = threading.RLock()
         self._state: _State | DEngineError | None = None
-        """None while stopped; an error while the machine refuses calls."""
+        """The running state. It is None while the machine is stopped, and after a failed change it
+        is the error that every call raises.
+        """
 
     def start(self) -> None:
         """Lock the directory and replay the journal."""
@@ -193,7 +195,7 @@ class ApplicationStateMachine(BaseStateMachine):
 
     @contextmanager
     def _changing(self, state: _State) -> Iterator[None]:
-        """Refuse every call after a change that failed halfway (APPLY-3)."""
+        """Hold the lock for a change; if the change fails, refuse every later call (APPLY-3)."""
         with self._lock:
             try:
                 yield
@@ -234,7 +236,7 @@ class ApplicationStateMachine(BaseStateMachine):
             return application.query(request)
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
-        """Apply and journal entries; those applied before are `DUPLICATE`."""
+        """Apply entries and add them to the journal; an entry applied before gets `DUPLICATE`."""
         journal = self._journal
         if journal.appended_bytes > max(self._checkpoint_bytes, journal.checkpoint_bytes):
             await in_thread(self._replace, self._running())
@@ -266,7 +268,7 @@ class ApplicationStateMachine(BaseStateMachine):
             self._journal.sync()
 
     async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
-        """Write the records in a worker thread."""
+        """Write the application's records as a snapshot, in a worker thread."""
         with self._lock:
             state = self._running()
             if last_included != state.last:
@@ -288,7 +290,8 @@ class ApplicationStateMachine(BaseStateMachine):
         await in_thread(self._install, metadata, snapshot_path)
 
     def _install(self, metadata: SnapshotMetadata, path: Path) -> None:
-        if checksum_of(path) != metadata.checksum:  # without a node, nobody has verified it
+        # Without a node, nobody has verified the snapshot.
+        if checksum_of(path) != metadata.checksum:
             raise SnapshotCorruptionError(f"{path}: its checksum does not match", path=path)
         if not (path / RECORDS).is_file():
             raise SnapshotFormatError(f"{path}: has no {RECORDS}", path=path)

@@ -1,4 +1,4 @@
-"""Reads the directory that an `ApplicationStateMachine` of d706cf8 kept, and never writes to it."""
+"""Reads the directory of an `ApplicationStateMachine` of the first 0.1 preview, without writing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Recognizes the calls and signatures of d706cf8; the `of_` functions are for `old_arguments`."""
+"""Recognizes constructor calls that were written for the first 0.1 preview.
+
+The functions whose names begin with `of_` translate or refuse arguments for `old_arguments`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ _BACKEND = ("options", "durability", "contract_version", "summary", "limits", "w
 def entry_constructor(entry: Any) -> Callable[..., None]:
     """Return an `__init__` that also takes `Entry(index, term, timestamp_ms, data)`.
 
-    Machines get an `Entry` for each command, so this replaces the constructor, and is no wrapper.
+    An `Entry` is built for each command, so the result replaces the constructor. A wrapper around
+    the constructor would be slower.
     """
     fields = ("index", "term", "time_ms", "elapsed_ms", "data")
     set_index, set_term, set_time, set_elapsed, set_data = (vars(entry)[f].__set__ for f in fields)
@@ -70,7 +74,10 @@ def key_value_constructor(current: Callable[..., None]) -> Callable[..., None]:
 
 
 async def _apply_new(machine: Any, chunk: Any) -> Any:
-    """Skip entries that were applied before, and refuse gaps, for callers other than a node."""
+    """Apply a chunk as the old `apply_chunk` did, for callers other than a node.
+
+    Entries that were applied before get the outcome `DUPLICATE`, and a gap is refused.
+    """
     from dengine_sm._compat.application import _DUPLICATE, _first_new
     from dengine_sm.contract import ApplyResult
 
@@ -84,7 +91,11 @@ async def _apply_new(machine: Any, chunk: Any) -> Any:
 
 
 def of_backend(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
-    """Translate a `Backend` with an old keyword, the old order, or a factory that needs options."""
+    """Translate the arguments of a `Backend` that was written for version 1 of the contract.
+
+    Such a call has an old keyword, the old order of arguments, or a factory that always takes
+    options.
+    """
     from dengine_sm.plugins import NoOptions
 
     has_old_order = len(args) > 2 and isinstance(args[2], type)
@@ -117,7 +128,7 @@ def _needs_two(factory: Callable[..., Any] | None) -> bool:
 
 
 def of_node(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
-    """Refuse `Node(machine, log, config)`."""
+    """Refuse the removed form `Node(machine, log, config)`; return other arguments unchanged."""
     if "machine" in keywords or (args and hasattr(args[0], "apply_chunk")):
         advice = "use NodeBuilder(config).state_machine(machine).build()"
         raise TypeError(removal("Node(machine, log, config)", advice))
@@ -125,7 +136,7 @@ def of_node(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
 
 
 def of_lock(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
-    """Refuse `DirectoryLock(directory, name, fs)`."""
+    """Refuse the removed form `DirectoryLock(directory, name, fs)`; pass other arguments on."""
     if len(args) > 1 or "name" in keywords or "fs" in keywords:
         advice = "use DirectoryLock(directory), or dengine_sm_legacy.files.DirectoryLock"
         raise TypeError(removal("DirectoryLock(directory, name, fs)", advice))

@@ -1,4 +1,4 @@
-"""The command `copy` of d706cf8."""
+"""The deprecated command `copy` of the first 0.1 preview."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Methods that `Client` had in d706cf8."""
+"""Methods that `Client` had in the first 0.1 preview."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def wait_ready(self: Client, timeout_s: float | None = None) -> None:
     """Return once a server answers.
 
     Raises:
-        ClientError: none did within the time.
+        ClientError: no server has answered within the time.
     """
     limit_s = self.servers.timeout_s if timeout_s is None else timeout_s
     try:

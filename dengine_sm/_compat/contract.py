@@ -20,7 +20,10 @@ class Durability(enum.Enum):
 
 
 def survives_of(durability: Durability) -> Survives:
-    """Translate a durability; never to `POWER_LOSS`, since a rebuild is always safe."""
+    """Translate an old `Durability` to `Survives`.
+
+    The result is never `POWER_LOSS`, since it is always safe for the node to rebuild the state.
+    """
     return Survives.NOTHING if Durability(durability) is Durability.TRANSIENT else Survives.KILL
 
 
@@ -32,7 +35,7 @@ def not_transient(_: object, attribute: attrs.Attribute[Durability], value: Dura
 
 
 class Outcome(enum.Enum):
-    """The outcome of an entry that was applied before; a node never repeats one."""
+    """The old outcome of an entry that was applied before; a node never repeats an entry."""
 
     DUPLICATE = "duplicate"
 

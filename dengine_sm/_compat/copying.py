@@ -1,4 +1,4 @@
-"""`copy_state` of d706cf8: copies a state to another backend through a snapshot."""
+"""`copy_state` of the first 0.1 preview: copies a state to another backend through a snapshot."""
 
 from __future__ import annotations
 
@@ -24,12 +24,13 @@ from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage._identity import states_under
 
 _MARKER = "dengine-sm-copy.lock"
-"""Tells the work directory of a killed copy from a directory of the user."""
+"""The name of a file that tells the work directory of a killed copy from a directory of the user.
+"""
 _ADVICE = "to change a node's backend, set [state_machine] backend and restart it"
 
 
 class Stage(enum.StrEnum):
-    """What a copy does, in this order."""
+    """The stages of copying a state to another backend, in their order."""
 
     WRITE = "write"
     INSTALL = "install"
@@ -50,7 +51,7 @@ class BackendDirectory:
 
 @attrs.frozen
 class CopyProgress:
-    """A stage that has ended."""
+    """The progress report for a stage of `copy_state` that has ended."""
 
     stage: Stage
     entries: int
@@ -62,7 +63,7 @@ class CopyProgress:
 
 @attrs.frozen
 class CopyReport:
-    """What was copied."""
+    """The result of `copy_state`: which state was copied, and how long each stage took."""
 
     source: BackendDirectory
     target: BackendDirectory
@@ -86,7 +87,7 @@ async def copy_state(
     Raises:
         ConfigError, PluginError: a backend, its options or the directories do not fit.
         StorageError: the source is in use or holds no state, or the target is not empty.
-        SnapshotError: the target did not become what the source is.
+        SnapshotError: the copied state differs from the source.
     """
     source, target = _resolved(source), _resolved(target)
     backend = await in_thread(backend_source, target.backend, target.options)
@@ -145,12 +146,13 @@ def _work_directory(target: Path) -> Iterator[Path]:
                 work.mkdir()
                 yield work
             finally:
-                remove_directory(work)  # before the marker goes
+                # This comes first, because a later copy refuses leftover files without the marker.
+                remove_directory(work)
                 remove_directory(partial)
 
 
 def _duplicate(directory: Path, work: Path, owner: Path) -> Path:
-    """Copy a directory, unless a node runs in `owner`."""
+    """Copy a directory into `work`, and return the copy; raise if a node has locked `owner`."""
     with DirectoryLock(owner).held(is_reader=True), storage_errors(directory, "read"):
         shutil.copytree(directory, work / "source", ignore=lambda *_: [work.parent.name])
     return work / "source"
@@ -199,7 +201,10 @@ async def _install(
     work: Path,
     done: Callable[[Stage, Path], None],
 ) -> Path:
-    """Return the directory of a machine that has installed a snapshot, and writes the same."""
+    """Install a snapshot into a new machine, and return that machine's directory.
+
+    The copy is verified by writing a snapshot of it, which has to equal the original snapshot.
+    """
     async with _running(backend, work / "copy") as machine:
         if format_of(machine) != expected.format:
             raise SnapshotError(f"{backend.name!r} does not read the format {expected.format!r}")

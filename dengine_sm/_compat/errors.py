@@ -1,4 +1,4 @@
-"""Exceptions of d706cf8 that only adapters and users' own code still raise."""
+"""Exceptions of the first 0.1 preview that only adapters and users' own code still raise."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class LogOrderError(DEngineError):
 
 
 class SnapshotLabelError(SnapshotError):
-    """`last_included` is not the applied id."""
+    """A snapshot was requested with a `last_included` that is not the last applied entry."""
 
 
 class StaleSnapshotError(SnapshotError):

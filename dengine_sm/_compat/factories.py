@@ -1,4 +1,4 @@
-"""The factories of d706cf8 for key-value machines that also work without a node."""
+"""The factories of the first 0.1 preview for key-value machines that also work without a node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from dengine_sm.storage.engine import ExternalEngine
 
 
 class _FileEngine(Engine):
-    """Rows in memory; `flush` saves those that changed, in one SQLite transaction."""
+    """An engine that keeps its rows in memory; `flush` saves the changed rows to a SQLite file."""
 
     def __init__(self, directory: Path, options: object = None) -> None:
         self._file = directory / "rows.sqlite"
@@ -136,7 +136,7 @@ class _InSubdirectory(ExternalEngine):
 def create_on(
     engine: Callable[..., Engine], data_dir: Path, options: Any = None
 ) -> KeyValueStateMachine:
-    """Return a machine on an engine that takes a directory and options."""
+    """Return a key-value machine for use without a node, on `engine(directory, options)`."""
     directory = Path(data_dir)
     return KeyValueStateMachine(directory, _InSubdirectory(directory, engine, options), options)
 

@@ -27,7 +27,7 @@ def _frame(content: bytes) -> bytes:
 
 
 class Journal:
-    """Checksummed frames in one file."""
+    """A file of checksummed frames: a checkpoint, and then one frame for each applied chunk."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -72,7 +72,7 @@ class Journal:
         return CorruptionError(text, path=self.path, offset=at)
 
     def restart(self, checkpoint: bytes) -> None:
-        """Replace all frames by one, atomically and durably."""
+        """Replace all frames by a new checkpoint, atomically and durably."""
         write_whole(self.path, MAGIC + _frame(checkpoint))
         self.checkpoint_bytes, self.appended_bytes = len(checkpoint), 0
 

@@ -1,4 +1,4 @@
-"""Runs a test class that was written for the kit of d706cf8 with today's checks."""
+"""Runs a test class that was written for the kit of the first 0.1 preview with today's checks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class _ApplicationModel:
 
 @attrs.frozen
 class ApplicationWorkload:
-    """Commands for an application, which is its own model."""
+    """A workload for an `ApplicationStateMachine`; a second application serves as the model."""
 
     name: str
     application_factory: Callable[[], Any]
@@ -57,11 +57,11 @@ class ApplicationWorkload:
     look_is_atomic: bool = False
 
     def commands(self) -> SearchStrategy[bytes]:
-        """Return the strategy."""
+        """Return the Hypothesis strategy that generates the commands."""
         return self.strategy
 
     def model(self) -> _ApplicationModel:
-        """Return a new application."""
+        """Return a new application, wrapped as the model that the kit compares a machine with."""
         return _ApplicationModel(self.application_factory(), self.look)
 
     def observe(self, machine: Any) -> Any:
@@ -69,7 +69,7 @@ class ApplicationWorkload:
         return self.look(machine)
 
     def observe_at_once(self, machine: Any) -> tuple[Any, None] | None:
-        """Read the state, if that is one atomic read."""
+        """Read the machine's state; return None if the workload cannot read it atomically."""
         return (self.look(machine), None) if self.look_is_atomic else None
 
 
@@ -83,7 +83,11 @@ class _Model:
 
 
 class _NeverAdvanced:
-    """Withholds a higher id, which contract 1 obliged a machine to take; no node passes one."""
+    """Wraps a machine, and caps the id that is passed to `update_last_applied` at the applied id.
+
+    Version 1 of the contract obliged a machine to accept a higher id, which today's checks would
+    report. No node passes a higher id. `persist_last_applied` is capped in the same way.
+    """
 
     def __init__(self, create: Callable[[Path], Any], directory: Path) -> None:
         self._machine = create(directory)
@@ -110,7 +114,7 @@ def _declares(cls: type, name: str) -> bool:
 
 
 def check_class(cls: Any, tests: Collection[str]) -> None:
-    """Warn of old attributes, and refuse what cannot be honoured."""
+    """Warn of the deprecated attributes of a test class, and refuse those that no longer work."""
     if "conformance_subject" in vars(cls):
         raise TypeError(removal("overriding conformance_subject", "override the fixture subject"))
     for name in vars(cls).keys() & _DECLARATIONS:
@@ -125,7 +129,7 @@ def check_class(cls: Any, tests: Collection[str]) -> None:
 
 
 def subject_for(request: pytest.FixtureRequest, subject: Subject) -> Subject:
-    """Apply the old attributes of a test's class to the test and its subject."""
+    """Apply a test class's deprecated attributes: skip or mark the test, and adapt its subject."""
     cls, clause = request.cls, request.function.clause
     if reason := cls.known_failures.get(request.function.__name__):
         request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
@@ -162,9 +166,13 @@ def _require_atomic_read(subject: Any) -> None:
 
 
 def _old_promise(cls: Any, subject: Subject) -> Survives | None:
-    """Return what `durability` or its default promises; None if nothing of the class is old."""
+    """Return the `Survives` that an old test class promises by its `durability` or the default.
+
+    The result is None if the class, its workload and its machine use nothing of the old API.
+    """
     machine = None
-    with tempfile.TemporaryDirectory() as directory, suppress(Exception):  # the checks report it
+    # A failure to create the machine is left for the kit's checks to report.
+    with tempfile.TemporaryDirectory() as directory, suppress(Exception):
         machine = subject.create(Path(directory))
     is_old = _is_old(subject.workload) or getattr(machine, "_external", None) is not None
     if not is_old and not any(_declares(cls, name) for name in _DECLARATIONS):
@@ -196,7 +204,10 @@ def conformance_subject(
 
 
 def adapt_suite(suite: Any) -> None:
-    """Give `StateMachineTests` its old declarations. Limits are read from the machine itself."""
+    """Give `StateMachineTests` the class attributes and the fixture of the first 0.1 preview.
+
+    The attribute `limits` has no effect, because the kit reads the limits from the machine itself.
+    """
     tests = suite.StateMachineTests
     refuse_replaced = vars(tests)["__init_subclass__"].__func__
 

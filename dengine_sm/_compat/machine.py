@@ -1,4 +1,4 @@
-"""Methods that `Machine` had in 6286cdb. A command or field of the same name shadows each."""
+"""Methods that `Machine` had in the second 0.1 preview. A command or field may shadow each."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def run(
     finish: Callable[[Any], Any] | None = None,
 ) -> Any:
     """Call a method, and roll back what it changed if it raises."""
-    # The scope leaves it to `finish` to replace the containers in the result of a query.
+    # A query's result may hold containers of the state, which the scope expects `finish` to copy.
     finish_copy = (lambda result: finish(copied(result))) if finish and read_only else finish
     return self.__scope__.run(function, args, kwargs, read_only, finish_copy, machine=self)
 
 
 def commit(self: Any) -> None:
-    """Make the changes outside commands final."""
+    """Make the changes that were made outside of any command final."""
     if isinstance(scope := self.__scope__, BareScope) and not scope.rows.has_savepoint:
         scope.commit()
 
@@ -54,7 +54,7 @@ def unpin(self: Any, view: Any) -> None:
 
 
 def upgraded(self: Any, target: Any) -> Any:
-    """Return the machine as one of a later version."""
+    """Return a copy of the machine, converted to `target`, a later version of its class."""
     rows = Overlay(OwnRows(self.__scope__.rows.scan(b"", None)))
     migration.adopt(rows, target, target.version)
     migration.build_indexes(rows, Binding(target, rows))

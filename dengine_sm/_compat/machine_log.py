@@ -1,4 +1,6 @@
-"""Replays the calls that release 6286cdb logged, `machine NAME/1`, up to the switch to effects.
+"""Replays the calls that the second 0.1 preview logged, in the format `machine NAME/1`.
+
+A log has such entries up to the entry at which it switches from calls to effects:
 
     [version, command, [argument, ...]]                      a call
     [version, command, [argument, ...], session, sequence]   a call that is executed once
@@ -44,12 +46,12 @@ logger = logging.getLogger("dengine_sm.application")
 
 class _ExactSessions(Sessions):
     def must_move(self, used_ms: int, elapsed_ms: int, most: int) -> bool:
-        """Keep the sessions in the exact order of their use."""
+        """Always move a used session to the end, so sessions stay in the exact order of use."""
         return True
 
 
 class Replay(Evaluation):
-    """Evaluates the calls of one chunk when they are applied."""
+    """Applies one chunk of an old log, whose entries are calls, by running those calls."""
 
     def __init__(self, state: ApplicationState) -> None:
         bind = partial(Binding, state.newest)  # without this node's limits
@@ -61,7 +63,10 @@ class Replay(Evaluation):
         self._index = 0
 
     def apply(self, block: EntryBlock, start: int, applying: Applying) -> int:
-        """Apply entries up to and including the switch; return the position after them."""
+        """Apply a block's entries from `start` on, and return the position of the next entry.
+
+        This stops after the entry at which the log switches from calls to effects.
+        """
         progress, at, times = applying.progress, start, None
         while at < len(block) and not progress.switched_at:
             data, self._index = block.payloads[at], block.first_index + at
@@ -112,7 +117,10 @@ class Replay(Evaluation):
             self.timers.run(number, timers.pop(number), (self._index, number))
 
     def _hear(self, node: str, version: int, oldest: int = 0) -> None:
-        """Go to the newest version that all live nodes have."""
+        """Record the versions that a node announces, and upgrade to the newest that all nodes have.
+
+        Only the nodes that are still live count.
+        """
         nodes = schema_agreement.record_heartbeat(
             self.rows, node, self.elapsed_ms, {version: b""}, oldest
         )
@@ -135,7 +143,8 @@ class Replay(Evaluation):
         if not (call.name in cls.operations and cls.operations[call.name].is_read_only):
             try:
                 call.args = self.arguments_of(call)
-            except Exception as exc:  # a node has let it in, so other code has run it
+            # A node has accepted these arguments, so the call was logged by other code than this.
+            except Exception as exc:
                 raise unreadable(self.newest, f"call of {call.name}", exc) from exc
         return super().run_call(call, seed)
 
@@ -146,7 +155,10 @@ class Replay(Evaluation):
         return self.sessions.add(self._index, self.elapsed_ms)
 
     def check_failure(self, error: BaseException, operation: Operation[Any, Any, Any]) -> None:
-        """Stop at an error that the first run cannot have had: it would change history."""
+        """Stop the replay at an error that the call cannot have had when it first ran.
+
+        Treating such an error as the call's outcome would change the history.
+        """
         super().check_failure(error, operation)
         if isinstance(error, KeyboardInterrupt | ConversionFailed):
             raise error
@@ -154,12 +166,13 @@ class Replay(Evaluation):
         if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno):
             place = f"{file}:{line}: {text}"
             raise DEngineError(f"{operation} used what is not in the log: {place}") from error
-        if isinstance(error, RecursionError):  # it stopped the old node, unacknowledged
+        # This error stopped the old node, which never acknowledged the call.
+        if isinstance(error, RecursionError):
             logger.warning("entry %d fails: %s:%d: %s", self._index, file, line, text)
 
 
 def replay(state: ApplicationState, block: EntryBlock, start: int, applying: Applying) -> int:
-    """Implement `EarlierLog`."""
+    """Replay the old entries of a block from `start` on; this implements `EarlierLog`."""
     context = copy_context()
     context.run(IS_REPLAYING.set, True)
     context.run(GROWS_AS_RELEASED.set, True)
@@ -167,7 +180,7 @@ def replay(state: ApplicationState, block: EntryBlock, start: int, applying: App
 
 
 def unreadable(machine: MachineClass, what: str, error: Exception) -> DEngineError:
-    """Return the error for old data that this code does not fit."""
+    """Return the error for an old call or snapshot that the present `Machine` class cannot read."""
     return DEngineError(
         f"{machine.__name__} cannot read the {what}: {error}. Nothing was changed. Upgrade the "
         "data with the code that wrote it, and edit the code afterwards"

@@ -89,7 +89,7 @@ def _fill(scope: Scope, name: str, items: Any) -> None:
 
 
 def encoded_field(machine: Any, name: str) -> bytes | None:
-    """Return the blocks of a field; None if the machine has none of this name."""
+    """Encode a field as the blocks of an old snapshot; None if the machine has no such field."""
     if (field := machine.fields.get(name)) is None:
         return None
     held, encoders = getattr(machine, name), [released_codec(one).encode for one in field.types]

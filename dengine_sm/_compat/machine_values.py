@@ -1,4 +1,4 @@
-"""Values as release 6286cdb encoded them: union members by position, flags by number.
+"""Encodes values as the second 0.1 preview did: union members by position, flags by number.
 
 Its clients, logs, snapshots and histories have this form, and so does `Application.get`.
 """
@@ -25,7 +25,10 @@ from dengine_sm.application._types.values import (
 
 @lru_cache(4096)
 def released_codec(type_: Type, is_stored: bool = False) -> Codec:
-    """Return the old codec of a type; `is_stored` for values that a snapshot holds."""
+    """Return the codec that the second 0.1 preview used for a type.
+
+    `is_stored` selects the codec for the values in a snapshot.
+    """
     if type_.is_recursive or (isinstance(type_, Structure) and not isinstance(type_, Record)):
         return call_codec(type_) if is_stored else _validating(call_codec(type_))
     parts = [released_codec(part, is_stored) for part in type_.parts]
@@ -44,7 +47,10 @@ def released_codec(type_: Type, is_stored: bool = False) -> Codec:
 
 
 def _validating(codec: Codec) -> Codec:
-    """Serve a type that the release lacked. Callers rely on the old decoding to validate."""
+    """Wrap the present codec of a type that the preview lacked, so that decoding also validates.
+
+    The callers of an old codec rely on its decoding to validate values.
+    """
 
     def decode(data: Any) -> Any:
         value = codec.decode(data)

@@ -1,4 +1,4 @@
-"""Members that `Node` had in d706cf8."""
+"""Members that `Node` had in the first 0.1 preview."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backends and loader functions of d706cf8."""
+"""Backends and loader functions of the first 0.1 preview."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _NO_OPTIONS = NoOptions()
 
 @attrs.frozen
 class OldFactory:
-    """A factory that always takes options, with what its backend declared."""
+    """Wraps an old backend's factory, which always takes options, with the old declarations."""
 
     create: Callable[[Path, Any], StateMachine]
     durability: Durability | Callable[[Any], Durability] = Durability.ON_FLUSH
@@ -46,7 +46,7 @@ class OldFactory:
 
 
 def translate_backend(given: dict[str, Any], declared: dict[str, Any]) -> dict[str, Any]:
-    """Return the current keywords of `Backend`."""
+    """Translate the old arguments of a `Backend` into the keywords that it takes now."""
     factory = OldFactory(given["factory"], **declared)
     if given.get("contract_version") == 1:
         del given["contract_version"]
@@ -117,7 +117,8 @@ def create_state_machine(
     create: Callable[[Path, Any], StateMachine] = backend.create
     if name == "file":
         create = create_file
-    elif name in bundled_plugins():  # their current factories rely on a node's directory checks
+    # The current factories of the bundled plugins rely on a node's checks of the directory.
+    elif name in bundled_plugins():
         create = pkgutil.resolve_name(f"dengine_sm_{name}._compat:create_{name}")
     elif backend.survives is not Survives.NOTHING and not isinstance(backend.factory, OldFactory):
         with storage_errors(directory, "create"):

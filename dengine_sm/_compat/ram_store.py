@@ -1,4 +1,4 @@
-"""`RamStore` of d706cf8, on a `MemoryEngine`."""
+"""`RamStore` of the first 0.1 preview, implemented on a `MemoryEngine`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dengine_sm.errors import NotRunningError
 from dengine_sm.storage._memory import MemoryEngine, MemoryView
 
 _INTERNAL, _DATA, _COUNT = b"\0", b"\1", b"\2"
-"""First bytes of the engine's keys."""
+"""The first byte of the engine's keys for bookkeeping rows, users' rows, and the count of rows."""
 
 
 def _count(rows: MemoryEngine | MemoryView) -> int:
@@ -72,7 +72,8 @@ class RamStore:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.__engine: MemoryEngine | None = None  # mangled: users subclass this store
+        # The name is mangled, because users subclass this store.
+        self.__engine: MemoryEngine | None = None
 
     def __rows(self) -> MemoryEngine:
         if (engine := self.__engine) is None:
@@ -84,7 +85,7 @@ class RamStore:
         self.__engine = self.__engine or MemoryEngine(Path())
 
     def close(self) -> None:
-        """Forget everything."""
+        """Close the store, which drops all rows."""
         self.__engine = None
 
     def get(self, key: bytes) -> bytes | None:

@@ -1,4 +1,4 @@
-"""The storage interface of d706cf8, `KeyValueStore`, as an `Engine`."""
+"""Adapts `KeyValueStore`, the storage interface of the first 0.1 preview, to an `Engine`."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class KeyValueReader(Protocol):
 
 
 class ReadView(KeyValueReader, Protocol):
-    """One state, pinned."""
+    """A view of the store at one point in time, which later writes do not change."""
 
     def close(self) -> None:
         """Release the state."""
@@ -111,7 +111,8 @@ class _StoreEngine(ExternalEngine):
         self._store.close()
 
     def other_format(self) -> str | None:
-        # Its bookkeeping rows began with letters; those of kv/3 begin with 00.
+        # The keys of bookkeeping rows began with letters in kv/1, and begin with a zero byte in
+        # kv/3.
         return "kv/1" if any(self._store.scan_internal(USER, b"\xff")) else None
 
     def clear(self) -> None:

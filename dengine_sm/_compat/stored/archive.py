@@ -43,7 +43,7 @@ def unpack(stream: ByteStream, directory: Path | None) -> SnapshotMetadata:
     """Verify an archive, and write its files into an empty directory if one is given.
 
     Raises:
-        SnapshotError: it is damaged, or of an unknown version.
+        SnapshotError: the archive is damaged, or of an unknown version.
     """
     body = _Hashed(stream)
     try:
@@ -63,7 +63,7 @@ def unpack(stream: ByteStream, directory: Path | None) -> SnapshotMetadata:
 
 
 def unpack_file(path: Path, directory: Path | None = None) -> SnapshotMetadata:
-    """Do what `unpack` does; errors name the file."""
+    """Verify a `.dsnap` file, and unpack it into `directory` if given; errors name the file."""
     with storage_errors(path, "read"), open(path, "rb") as file:
         try:
             return unpack(file, directory)

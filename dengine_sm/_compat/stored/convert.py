@@ -1,4 +1,4 @@
-"""Makes one verified snapshot of today out of a `.dsnap` file and the log entries after it."""
+"""Converts a `.dsnap` file and the log entries after it into one snapshot of the present format."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def convert(
 
     Raises:
         ConfigError: the data belongs to another state machine.
-        DataLossError, SnapshotError: it is incomplete or damaged.
+        DataLossError, SnapshotError: the data is incomplete or damaged.
     """
     store = SnapshotStore(work)
     store.open()
@@ -66,7 +66,7 @@ def check_backup(stream: ByteStream) -> SnapshotMetadata:
 
 
 def convert_backup(stream: ByteStream, store: SnapshotStore, now_ms: int) -> PublishedSnapshot:
-    """Publish a `.dsnap` file in a store; an application's files stay as they are."""
+    """Convert a `.dsnap` backup into a snapshot in `store`; only key-value data is rewritten."""
     old = store.new_directory("old")
     base = archive.unpack(stream, old)
     if base.format != OLD_FORMAT:
@@ -89,7 +89,7 @@ def wrong_machine(holds: str, given: str) -> ConfigError:
 def _check_owner(source: MachineSource, formats: list[str], base: SnapshotMetadata | None) -> None:
     given = f"{source.name!r} ({formats[0]!r})"
     if base is None:
-        if formats[0].startswith("machine "):  # d706cf8 had no `Machine`
+        if formats[0].startswith("machine "):  # the first 0.1 preview had no `Machine`
             raise wrong_machine("a key-value store or an ApplicationStateMachine", given)
     elif formats[0] and base.format not in ([OLD_FORMAT] if NEW_FORMAT in formats else formats):
         raise wrong_machine(repr(base.format), given)
@@ -149,7 +149,7 @@ async def _started(source: MachineSource, store: SnapshotStore) -> AsyncGenerato
 
 
 def _told(blocks: Iterable[EntryBlock]) -> Iterator[EntryBlock]:
-    """Pass blocks on, and log the progress."""
+    """Yield blocks of log entries unchanged, and log the progress of the replay."""
     progress = ProgressLog(logger)
     for block in blocks:
         progress.info("upgrading: replaying the log, at entry %d", block.first_index)

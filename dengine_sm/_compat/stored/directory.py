@@ -1,8 +1,9 @@
-"""Migrates, verifies and recovers a data directory of d706cf8.
+"""Migrates, verifies and recovers a data directory of the first 0.1 preview (commit d706cf8).
 
 The result is built and verified in `upgrade-in-progress/new/`. Moving the old log into
-`upgrade-in-progress/` commits the migration: a start after a crash begins again before that
-rename, and finishes the remaining renames after it. The last one makes it `before-upgrade/`.
+`upgrade-in-progress/` commits the migration. After a crash before that rename, a start begins the
+migration again; after a later crash, it finishes the remaining renames. The last rename turns
+`upgrade-in-progress/` into `before-upgrade/`.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _NO_STATE = (
 
 
 def locked(data_dir: Path) -> AbstractContextManager[None]:
-    """Keep nodes of d706cf8 out; they lock the log, not the data directory."""
+    """Keep nodes of the first 0.1 preview out, by locking the log's directory as they do."""
     return DirectoryLock(data_dir / "log").held(is_reader=True)
 
 
@@ -141,7 +142,11 @@ def verify(data_dir: Path) -> Iterator[Finding]:
 
 
 def survey(data_dir: Path) -> tuple[str, LogId | str, str]:
-    """Return the log's problem, where the log leads or why nowhere, and why the state does not."""
+    """Examine an old data directory for `dengine-sm recover`, and return three findings.
+
+    The first is the log's problem, or empty. The second is the last entry that can be recovered, or
+    the reason why there is none. The third says why the stored state cannot be used.
+    """
     _refuse_interrupted(data_dir)
     check_log_engine(data_dir, is_embedded=True)
     with locked(data_dir):
@@ -164,7 +169,7 @@ async def migrate(
     """Convert a directory that the caller has locked; return where the original is kept.
 
     Args:
-        data_dir: of a node with the embedded log.
+        data_dir: the data directory of a node with the embedded log.
         source: the node's state machine.
         now_ms: wall-clock time, from which the remaining TTLs count.
         is_recovery: discard the entries from the first damaged one on, instead of refusing.
@@ -213,7 +218,10 @@ async def _build(data_dir: Path, source: MachineSource, now_ms: int, is_recovery
 
 
 def _is_store(data_dir: Path) -> bool:
-    """Tell whether a backend has executed key-value commands; the log names no machine."""
+    """Tell whether an old directory belongs to a key-value store.
+
+    The old log names no machine, so this looks for key-value commands in it.
+    """
     state = data_dir / "state_machine"
     if not state.exists() or (state / "application.manifest").exists():
         return False
@@ -221,7 +229,10 @@ def _is_store(data_dir: Path) -> bool:
 
 
 def _finish(data_dir: Path) -> Path:
-    """Do the renames that are left. The new log comes first, since d706cf8 refuses it."""
+    """Do the remaining renames of a committed migration; return where the old files are kept.
+
+    The new log is moved into place first, because a node of the old release refuses to start on it.
+    """
     work = data_dir / UPGRADING
     new = work / "new"
     if (new / "log").exists():
@@ -246,7 +257,7 @@ def set_aside(data_dir: Path) -> None:
     """Move the old files of a cluster's node away; its shared log has the converted state."""
     if not _is_of_cluster(data_dir):
         return
-    # IDENTITY is last: while it is there, the next start repeats this.
+    # IDENTITY is moved last, because the next start repeats these moves while that file is there.
     names = "state_machine", "log/POSITIONS", "log/LOCK", "log/IDENTITY"
     paths = [*_archives(data_dir), *(data_dir / name for name in names)]
     with locked(data_dir), storage_errors(data_dir, "upgrade"):

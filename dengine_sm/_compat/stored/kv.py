@@ -1,7 +1,7 @@
 """Replays `kv/1` commands on a `kv-portable/1` snapshot, and writes the result as `kv/3`.
 
-The rules are those of d706cf8, since today's machine accepts and rejects other commands. The keys
-are kept in a scratch database, because a state may be larger than the memory.
+The rules are those of the first 0.1 preview, since today's machine accepts and rejects other
+commands. The keys are kept in a scratch database, because a state may be larger than the memory.
 """
 
 from __future__ import annotations
@@ -64,7 +64,10 @@ def parse(data: bytes) -> list[Any] | None:
 
 
 def _is_plain(fields: Any) -> bool:
-    """Rule out `True` and `1.0`, which a pattern takes for 1."""
+    """Tell whether a value is a list that has only integers, bytes, lists and None.
+
+    This rules out `True` and `1.0`, which a `match` pattern would take for 1.
+    """
     return type(fields) is list and {*map(type, fields)} <= {int, bytes, list, type(None)}
 
 
@@ -80,7 +83,7 @@ def _is_change(fields: Any) -> bool:
 
 
 class KeyValueReplay:
-    """A key-value state of d706cf8.
+    """Rebuilds a key-value state of the first 0.1 preview from its snapshot and its log.
 
     Args:
         scratch: an existing directory, for a file that `close` deletes.
@@ -90,7 +93,9 @@ class KeyValueReplay:
         self.last = LogId.ZERO
         self.clock_ms = 0
         self._sessions: OrderedDict[int, tuple[int, bool]] = OrderedDict()
-        """Newest sequence and its outcome; the least recently used session is first."""
+        """The newest sequence number of each session, and whether that command succeeded. The least
+        recently used session is first.
+        """
         self._has_own = self._has_other = False
         self._path = scratch / "replay.sqlite"
         self._path.unlink(missing_ok=True)
@@ -112,14 +117,18 @@ class KeyValueReplay:
 
     @property
     def is_foreign(self) -> bool:
-        """Whether there were commands, but neither a snapshot nor a command of a store."""
+        """Whether the data belongs to another kind of machine.
+
+        That is so if the log had commands, but none of a key-value store, and no snapshot was
+        loaded.
+        """
         return self._has_other and not self._has_own
 
     def load(self, snapshot: Path) -> None:
-        """Begin with an unpacked snapshot.
+        """Load an unpacked snapshot as the state on which the log is replayed.
 
         Raises:
-            SnapshotError: it is not `kv-portable/1`.
+            SnapshotError: the snapshot does not have the format `kv-portable/1`.
         """
         path = snapshot / "entries.cbor"
         try:
@@ -151,7 +160,7 @@ class KeyValueReplay:
         """Apply the entries that are after `last`.
 
         Raises:
-            DataLossError: entries before them are missing.
+            DataLossError: entries between `last` and the block are missing.
         """
         applied = self.last.index
         if block.first_index > applied + 1:
@@ -228,7 +237,8 @@ class KeyValueReplay:
             yield stored_key(key), HEADER.pack(1, 0, 1, 0 if ttl_ms is None else -leases) + value
 
     def _bookkeeping(self, now_ms: int) -> Iterator[tuple[bytes, bytes]]:
-        # Session ids were log indices. New ones begin after those, so no id is used twice.
+        # The old session ids were log indexes. New ids begin after the last index, so no id is used
+        # twice.
         state = State(self.last.term, self.last.index, now_ms, private_leases=self.last.index)
         state.sessions = state.leases = len(self._sessions)
         for session, newest in self._sessions.items():

@@ -1,4 +1,4 @@
-"""Reads the embedded log of d706cf8, with all its checksums, and never writes to it."""
+"""Reads the embedded log of the first 0.1 preview, with all its checksums, and never writes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def read_checked(path: Path) -> bytes:
     """Return the payload of a small file with length and checksum.
 
     Raises:
-        DataLossError: it is damaged or missing.
+        DataLossError: the file is damaged or missing.
     """
     data = _read(path)
     payload = data[12:]
@@ -93,7 +93,7 @@ def _segments(entries: Path) -> dict[int, Path]:
     found = sorted((int(name[1]), int(name[2]), entries / name[0]) for name in names)
     try:
         _, current, start = _START.unpack(read_checked(entries / "START"))
-    except DataLossError:  # `check` reports it; a recovery does without
+    except DataLossError:  # `check` reports a damaged START file; a recovery does without it
         current, start = found[-1][0] if found else 0, 0
     return {first: path for age, first, path in found if age == current and first >= start}
 
@@ -120,7 +120,7 @@ def _read_segment(path: Path, index: int) -> Iterator[EntryBlock]:
 
 
 def _frame_at(data: bytes, offset: int, generation: int) -> tuple[int, bytes] | None:
-    """Return first index and payload of a valid frame."""
+    """Return the first index and the payload of the frame at `offset`; None if it is not valid."""
     start = offset + _FRAME.size
     if start > len(data):
         return None
@@ -133,7 +133,7 @@ def _frame_at(data: bytes, offset: int, generation: int) -> tuple[int, bytes] | 
 
 
 def _fields(path: Path, data: bytes, layout: struct.Struct, magic: bytes) -> list[Any]:
-    """Return what a header has between its version and its checksum."""
+    """Verify a file's header, and return its fields between the version and the checksum."""
     is_whole = len(data) == layout.size and data.startswith(magic)
     if not is_whole or crc32(data[:-4]) != int.from_bytes(data[-4:], "big"):
         raise _lost(path, "the header is damaged")
