@@ -10,7 +10,7 @@ from dengine_sm._base.platform import IS_LINUX
 
 
 class Descendants:
-    """The processes that this one has started, directly or not.
+    """The processes that the current process has started, directly or not.
 
     A descendant that was seen once is remembered, because on macOS an orphan leaves the process
     tree.

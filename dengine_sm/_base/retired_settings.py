@@ -21,11 +21,13 @@ class Retired:
     default: Any
     """What reading the old attribute returns, unless the setting was given."""
     why: str = ""
-    """Why it has no effect, if no field takes its value."""
+    """Why the setting has no effect, if no field takes its value."""
     to: str | tuple[str, ...] = ()
-    """The fields that take its value."""
+    """The fields that take the value of the retired setting."""
     convert: Callable[[Any], Any] = lambda value: value
-    """Returns the value for those fields, or None to leave them; may raise ValueError."""
+    """Converts the setting's value for the fields in `to`. It may return None to leave those fields
+    alone, or raise ValueError.
+    """
 
 
 def retired(**settings: Retired) -> Callable[[type[T]], type[T]]:
