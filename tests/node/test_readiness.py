@@ -6,16 +6,17 @@ from collections import defaultdict
 from contextlib import AsyncExitStack
 
 import pytest
+from node.snapshotting_nodes import Prompt
+from support.polling import skip_time, until_async
+from support.sums import Sum
+from support.wallets import Wallet, crash, node_of, wallet
+
 from dengine_sm.errors import CorruptionError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.node import _readiness
 from dengine_sm.node._internal import core_of
 from dengine_sm.server._monitoring import Monitoring, Traffic
-from node.snapshotting_nodes import Prompt
-from support.polling import skip_time, until_async
-from support.sums import Sum
-from support.wallets import Wallet, crash, node_of, wallet
 
 CATCHING_UP = "commands wait: the state machine is busy, and has not caught up with the log"
 NO_ANSWER = "commands are not committed now: the log does not answer"

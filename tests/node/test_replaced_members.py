@@ -6,15 +6,15 @@ from functools import partial
 
 import pytest
 from conformance.stores import Unsynced
-from dengine_sm.log.shared import SharedLog
-from dengine_sm.log.store import Member
-from dengine_sm.node._internal import core_of
-from dengine_sm.node._role import Role
 from node.snapshotting_nodes import _short_polls as _short_polls
 from support.polling import until_async
 from support.wallets import crash, node_of, total, wallet
 
 from dengine_sm import Survives, UpgradeRequiredError
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import Member
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._role import Role
 
 LIMIT_S = 50
 """Below the limits of the waits, which a failing test would sit out."""
