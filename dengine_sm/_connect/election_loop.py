@@ -359,7 +359,7 @@ class ElectionLoop:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             await self.finish_tasks()
             if (workers := self._waiting_workers()) and all(workers):
-                await core_of(node).snapshotter.shorten_replay()
+                await core_of(node).snapshot_schedule.shorten_replay()
             # Before the node stops: new calls wait for the next host instead of failing here.
             hosting.node = None
             hosting.obstacle = "the node has stopped, and no process has taken over"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
@@ -95,6 +96,10 @@ class LogAbilities:
     def syncs(self) -> Durations | None:
         """The value of `SupportsSyncTimes`; a stopped node asks too, when it may be gone."""
         return getattr(self._sync_times, "syncs", None)
+
+    def reached_for_s(self) -> float:
+        """Return for how long the log's servers have answered without a break; may be infinite."""
+        return math.inf if self.cluster is None else self.cluster.reached_for_s()
 
     def is_embedded_in(self, data_dir: Path) -> bool:
         """Tell whether the log keeps its entries in the files of a data directory."""

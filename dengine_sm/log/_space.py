@@ -81,9 +81,9 @@ class StoreSpace:
         """Whether the records are full, and another snapshot would let some of them go."""
         return self._stuck_at == self._follower.published[:1]
 
-    def is_outgrown(self, index: int) -> bool:
-        """Tell whether all records after a snapshot, answers too, take a third of `max_bytes`."""
-        return self._follower.decoder.stored_since(index) > self._client.store.max_bytes / 3
+    def stored_since(self, index: int) -> int:
+        """Return the size of all records after the snapshot at a log index, with the answers."""
+        return self._follower.decoder.stored_since(index)
 
     @property
     def used_ratio(self) -> float:

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from itertools import count
-from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
+from dengine_sm._base.clock import LogClock
 from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._loader.capabilities import Renewals
 from dengine_sm.contract import ApplyResult, LogId, Outcome
@@ -21,7 +21,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
 from dengine_sm.files import has_room, is_full_disk
 from dengine_sm.log._version_entries import Change, change_in
-from dengine_sm.log.contract import Coming, CommitLog, Committed, PurgedError, SnapshotMark
+from dengine_sm.log.contract import Coming, Committed, PurgedError, SnapshotMark
 from dengine_sm.node._machine_manager import MachineManager, StateDamagedError
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._versions import Versions, parts
@@ -124,23 +124,21 @@ class Applier:
     """Applies the log to the machine of one run of a node.
 
     Args:
-        manager: has the machine.
-        log: open before `run`.
+        manager: has the machine, and the log, which is open before `run`.
         proposer: gets the results.
-        data_dir: on the disk that may fill up.
+        clock: of the log.
         spawn: runs work until the node stops.
     """
 
     def __init__(
         self,
         manager: MachineManager,
-        log: CommitLog,
         proposer: Proposer,
-        data_dir: Path,
+        clock: LogClock,
         spawn: Callable[[Coroutine[Any, Any, Any]], object],
     ) -> None:
-        self._manager, self._log, self._proposer = manager, log, proposer
-        self._data_dir, self._spawn = data_dir, spawn
+        self._manager, self._log, self._proposer = manager, manager.log, proposer
+        self._clock, self._spawn = clock, spawn
         self.applied = LogId.ZERO
         self.times = (0, 0)
         """The wall-clock and elapsed time of the last entry applied."""
@@ -161,8 +159,6 @@ class Applier:
         """Runs before commands of another version in a shared log are applied."""
         self.on_applied: Callable[[EntryBlock], None] | None = None
         """Is called with the entries of each chunk, before their callers are answered."""
-        self.delay_of: Callable[[EntryBlock], float] | None = None
-        """Returns how long ago a shared log has committed the first of some entries."""
         self.chunk: Chunk | None = None
         self.heartbeats = range(0)
         """The indexes of the latest consecutive entries that only note the time."""
@@ -200,7 +196,7 @@ class Applier:
         await manager.catch_up_sessions()  # first: the node serves once `applied` is reached
         self.applied = manager.applied
         self.received_to = self.applied.index  # a stored state may be that of an earlier replay
-        is_live = await self._note_progress()
+        is_live, is_shared = await self._note_progress(), self._log.is_shared
         async with (
             aclosing(self._log.follow(self.applied.index + 1)) as committed,
             aclosing(_ReadAhead(committed)) as ahead,
@@ -215,8 +211,8 @@ class Applier:
                     if self.at_mark is not None:
                         await self.at_mark()
                     continue
-                if self.delay_of is not None:
-                    self.chunk = Chunk(time.perf_counter(), self.delay_of(item.entries))
+                if is_shared:
+                    self.chunk = Chunk(time.perf_counter(), self._delay_of(item.entries))
                 if manager.versions is not None:
                     results = await self._apply_by_version(item.entries, manager.versions, ahead)
                     if item.batch is None and any(item.entries.payloads):
@@ -236,6 +232,11 @@ class Applier:
                     is_live = await self._note_progress()
                 if is_live and self.next_deadline() < self.timer_ms:
                     self.has_earlier_deadline.set()
+
+    def _delay_of(self, entries: EntryBlock) -> float:
+        """Return how long entries have waited; infinity if this node was cut off meanwhile."""
+        delay_s = (self._clock.elapsed_ms() - entries.times[0][1]) / 1000
+        return delay_s if delay_s < self._manager.abilities.reached_for_s() else math.inf
 
     async def _apply_by_version(
         self, entries: EntryBlock, versions: Versions, ahead: _ReadAhead
@@ -282,7 +283,7 @@ class Applier:
         self._proposer.fail(CommitLogError(f"nothing was committed: {cause}"), "the disk was full")
         while not self.is_stopping:
             await asyncio.sleep(_RETRY_S)
-            if has_room(self._data_dir):
+            if has_room(self._manager.directory.path):
                 break
         self.reopened_before = max(self.reopened_before, self.applied.index + 1)
         try:

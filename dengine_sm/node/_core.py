@@ -32,7 +32,7 @@ from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_log
 from dengine_sm._loader.traits import Traits, traits_of
 from dengine_sm._locations.log_urls import is_cache, make_private
-from dengine_sm.config import HistorySection, NodeConfig
+from dengine_sm.config import NodeConfig
 from dengine_sm.contract import (
     ApplyResult,
     LogId,
@@ -42,7 +42,6 @@ from dengine_sm.contract import (
     SupportsTasks,
     TaskRunner,
 )
-from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     CommitLogError,
     DataLossError,
@@ -84,6 +83,7 @@ from dengine_sm.node._reads import Reads
 from dengine_sm.node._remedy import Remedy
 from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._shipped import Shipped
+from dengine_sm.node._snapshots.schedule import SnapshotSchedule
 from dengine_sm.node._snapshotter import Snapshotter
 from dengine_sm.node._start_checks import open_directory
 from dengine_sm.node._upgrade import Upgrade
@@ -150,15 +150,12 @@ class NodeCore:
     def _schema(self) -> bytes:
         return self.traits.schema() if self.config.backup.auto_restore else b""
 
-    def _history(self) -> HistorySection:
-        return self.role.history() if self.role.history else self.config.history
-
     def _renew(self) -> None:
         """Make new parts for a start: the previous ones belong to another event loop."""
         self._loop, self.pid = running_loop(), os.getpid()
         self.clock = LogClock(self._clock_source)
         self.manager = MachineManager(self.source, self.directory, self._store, self.log_abilities)
-        self.defragmenter = Defragmenter(self.manager, self.source, self.directory, self._store)
+        self.defragmenter = Defragmenter(self.manager)
         self._fence: Fence | None = None
         self._has_taken_over = False
         if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
@@ -169,31 +166,19 @@ class NodeCore:
         self._runner: TaskRunner | None = None
         self.front: Proposer | Committer = self.proposer
         """The part that takes the commands of clients."""
-        self.applier = Applier(
-            self.manager, self.log, self.proposer, self.directory.path, self._spawn
-        )
+        self.applier = Applier(self.manager, self.proposer, self.clock, self._spawn)
         self.applier.on_applied = self.role.on_applied and partial(self.role.on_applied, self.log)
-        self.applier.delay_of = None if self.shared is None else self._delay_of
-        self.reads = Reads(self.manager, self.applier, self.log_abilities, self.running, self.clock)
+        self.reads = Reads(self.manager, self.applier, self.running, self.clock)
         self.watched_queries = WatchedQueries(self.reads, self.applier, self.running)
         self._upgrade: Upgrade | None = None
         self.last_snapshot: LastSnapshot | None = None
-        self.snapshotter = Snapshotter(
-            self.source,
-            self.manager,
-            self.applier,
-            self.log_abilities,
-            self._store,
-            min_log_bytes=self.config.snapshot.min_log_bytes,
-            history=self._history,
-            history_version=self.role.history_version,
-            new_history=self.role.new_history,
-            is_visitor=self.role.is_visitor,
-        )
+        self.snapshotter = Snapshotter(self.manager, self.applier, self.role, self.config)
+        self.snapshot_schedule = SnapshotSchedule(self.manager, self.applier, self.snapshotter)
+        purger = self.snapshotter.purger
         parts = self.directory, self.log, self.snapshotter, self.applier
-        shipped = Shipped(*parts, lambda: settings_of(self._schema, self._history()), self._fence)
+        shipped = Shipped(*parts, lambda: settings_of(self._schema, purger.history()), self._fence)
         self.shipper = Shipper(self.config.backup, shipped)
-        self.snapshotter.purgeable = self.shipper.purgeable
+        purger.purgeable = self.shipper.purgeable
         self._tasks: set[asyncio.Task[Any]] = set()
         self._jobs: set[asyncio.Task[Any]] = set()
         """Those that run the timers and the machine's tasks."""
@@ -278,7 +263,7 @@ class NodeCore:
     async def _open_state(self) -> None:
         """Open the stored state, or begin a new one from a snapshot."""
         await in_thread(self._store.open)
-        await in_thread(self.snapshotter.open)
+        await in_thread(self.snapshotter.newest.find)
         began_s = time.perf_counter()
         await self.manager.open(head_start := self.role.head_start())
         if self.manager.is_rebuilding and head_start is None:
@@ -293,7 +278,7 @@ class NodeCore:
         comparing = self.log_abilities.comparison
         if comparing is not None and is_reproducible(machine := self.source.sample()):
             comparing.compare_snapshots(format_of(machine))
-        elif comparing is not None and self.manager.versions is not None:
+        elif comparing is not None and self.manager.is_custom:
             logger.info("the replicas are not compared: has_reproducible_snapshots is not set")
 
     async def _start_applying(self) -> LogId:
@@ -304,15 +289,8 @@ class NodeCore:
         applier.at_mark = snapshotter.skip_mark if self.manager.evaluates else snapshotter.at_mark
         if (versions := self.manager.versions) is not None:
             versions.is_trial = self._is_trial
-            self._upgrade = Upgrade(
-                versions,
-                self.manager,
-                self.shared,
-                self.log_abilities.cluster,
-                self.proposer,
-                applier,
-                snapshotter,
-            )
+            parts = self.log_abilities.cluster, self.proposer, applier, snapshotter
+            self._upgrade = Upgrade(versions, self.manager, *parts)
             applier.before_version = self._upgrade.before_entry if self.shared else None
             if self.shared is not None and not (self.role.is_visitor or self.role.is_copy):
                 applier.before_replay = self._upgrade.before_replay
@@ -328,7 +306,7 @@ class NodeCore:
 
     async def _accept_commands(self) -> bool:
         """Start proposing, and put this code into effect; tell whether that needed a snapshot."""
-        as_stored = self.running().upgrade_commands if self.manager.versions is None else escape
+        as_stored = escape if self.manager.is_custom else self.running().upgrade_commands
         for queue in self.proposer.queues:
             self._spawn(self.proposer.run(queue, as_stored))
         self.proposer.resume()
@@ -380,8 +358,9 @@ class NodeCore:
             and versions.is_serving
             and not (is_state_kept or self.role.is_copy)
         ):
-            parts = self.log_abilities.cluster, self.applier, self.snapshotter
-            self.last_snapshot = LastSnapshot(self.role, self.log, *parts, self.manager.exchange)
+            self.last_snapshot = LastSnapshot(
+                self.role, self.manager, self.applier, self.snapshotter
+            )
             await self.last_snapshot.note_start()
 
     def _start_background_work(self) -> None:
@@ -389,9 +368,9 @@ class NodeCore:
             check_decimal_context(self.running().machine)
         if self.running().settings_command and self.running().repeats_settings:
             self._spawn(self._repeat_settings())
-        self._spawn(self.snapshotter.run())
-        if self.snapshotter.space is not None:
-            self._spawn(self.snapshotter.space.watch())
+        self._spawn(self.snapshot_schedule.run())
+        if self.snapshotter.purger.space is not None:
+            self._spawn(self.snapshotter.purger.space.watch())
         if self.manager.exchange is not None and not self.role.is_copy:
             self._spawn(self.manager.exchange.run())
         if not (self.role.is_copy and self.manager.evaluates):
@@ -462,7 +441,7 @@ class NodeCore:
             processes=self.role.processes,
             members=self.members,
             reaches_log=self._reaches_log,
-            reached_for_s=self._reached_for_s,
+            reached_for_s=self.log_abilities.reached_for_s,
             show_check=CheckNote(self.directory.path).show,
             runs_tasks=self.config.node.run_tasks,
             is_visitor=self.role.is_visitor,
@@ -502,15 +481,6 @@ class NodeCore:
                 async with asyncio.timeout(_ANSWER_S):
                     return {one.name for one in await log.store.members()}
         return set()
-
-    def _reached_for_s(self) -> float:
-        log = self.log_abilities.cluster
-        return math.inf if log is None else log.reached_for_s()
-
-    def _delay_of(self, entries: EntryBlock) -> float:
-        """Return how long entries have waited; infinity if this node was cut off meanwhile."""
-        delay_s = (self.clock.elapsed_ms() - entries.times[0][1]) / 1000
-        return delay_s if delay_s < self._reached_for_s() else math.inf
 
     async def _reaches_log(self) -> bool:
         """Tell whether the shared log answers at once; if so, apply what it has."""
@@ -598,7 +568,7 @@ class NodeCore:
             # An event loop that ends has cancelled the applying.
             with suppress(DEngineError, TimeoutError):
                 await self._unless_failed(self._finish())
-                await self._unless_failed(self.snapshotter.pay_off())
+                await self._unless_failed(self.snapshot_schedule.take_overdue())
                 await self._unless_failed(self._leave_snapshot())
         if self.failure is None and self.last_snapshot is not None:
             await self.last_snapshot.keep_differing_state()
@@ -691,15 +661,14 @@ class NodeCore:
         """Stop because log or machine failed. No entry is skipped to go on (NODE-8)."""
         if self.failure is None:
             if (failed := failed_command(error)) is not None:
-                is_shared, is_copy = self.shared is not None, self.role.is_copy or self._is_trial
-                parts = self.config, self.manager, self.directory
-                self._remedy = Remedy(failed, error, *parts, is_shared, is_copy)
+                is_copy = self.role.is_copy or self._is_trial
+                self._remedy = Remedy(failed, error, self.config, self.manager, is_copy)
                 self._remedy.report(may_wait=self._stopping is None)
             else:
                 logger.error("node %s stops: %s", self.config.node.name, error)
             self.failure = error
             # A built-in machine diverges only on a faulty disk, which a restart may well repair.
-            if isinstance(error, StateDivergenceError) and self.manager.versions is not None:
+            if isinstance(error, StateDivergenceError) and self.manager.is_custom:
                 self.directory.note_divergence(error)
             self._end_waiting()
             self.begin_stop()
@@ -747,7 +716,7 @@ class NodeCore:
     def keeps_sessions(self) -> bool:
         """Tell whether the node keeps the sessions, which it does for a custom machine."""
         self.running()
-        return self.manager.versions is not None
+        return self.manager.is_custom
 
     async def propose_envelope(self, envelope: bytes) -> ApplyResult:
         """Commit a command of a session that the node keeps; `ApplyInSession` has the rules.

@@ -11,14 +11,11 @@ from contextlib import suppress
 import attrs
 
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.source import MachineSource
 from dengine_sm.contract import StateMachine, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError, SnapshotError
-from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._rebuild import begin_state
-from dengine_sm.snapshots import SnapshotStore
 
 _BACKLOG_BYTES = 256 << 20
 """Most commands that are kept in memory for the new state of a defragmentation."""
@@ -55,9 +52,6 @@ class Defragmenter:
     """Runs one defragmentation at a time."""
 
     _manager: MachineManager
-    _source: MachineSource
-    _directory: DataDirectory
-    _snapshots: SnapshotStore
     _task: asyncio.Task[None] | None = None
 
     async def run(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
@@ -74,7 +68,7 @@ class Defragmenter:
         task.result()
 
     async def _defragment(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
-        source, before = self._source, self._manager.state_bytes()
+        source, before = self._manager.source, self._manager.state_bytes()
         backlog = _Backlog()
         self._manager.on_chunk = backlog.add
         try:
@@ -87,7 +81,7 @@ class Defragmenter:
                 try:
                     await self._replace(backlog)
                 finally:
-                    await in_thread(self._directory.discard_others, source.discard)
+                    await in_thread(self._manager.directory.discard_others, source.discard)
         finally:
             self._manager.on_chunk = None
         if before is not None:
@@ -97,8 +91,9 @@ class Defragmenter:
 
     async def _replace(self, backlog: _Backlog) -> None:
         """Fill a new state while the old one serves, and switch between two chunks."""
-        new, path, _ = await begin_state(self._source, self._directory, self._snapshots)
-        old = self._manager.target()
+        manager = self._manager
+        new, path, _ = await begin_state(manager.source, manager.directory, manager.snapshots)
+        old = manager.target()
         try:
             await new.flush_async()
             await backlog.apply_to(new)

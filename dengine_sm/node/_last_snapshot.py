@@ -1,18 +1,6 @@
-"""Decides whether the node of a custom machine saves at a clean stop.
+"""Takes the snapshot of a custom machine at a clean stop, if `when_due.py` says that it is due.
 
-The next code may be edited, and its replay could change what was acknowledged. So the node takes a
-snapshot, while the other hosts keep answering. It leaves that to processes with its format only in
-these cases:
-
-- Workers with the same code wait for its directory. The last of them decides anew.
-- Its start has replayed commands that no published snapshot covers. Its own code may be the edited
-  one, and a withdrawn canary must not make its replay permanent.
-- It is a script, which would otherwise publish the whole state at each run: it is not declared as
-  the service, has joined running hosts within the last minute, and would save only its own
-  commands.
-
-Once hosts have answered differently, the newest snapshot may be a wrong one. So such a host leaves
-nothing to a worker, which would load that, and the last host to stop always publishes its state.
+The other hosts of a cluster keep answering meanwhile.
 """
 
 from __future__ import annotations
@@ -25,16 +13,15 @@ from contextlib import suppress
 import attrs
 
 from dengine_sm.errors import DEngineError
-from dengine_sm.log._abilities import ClusterLog
-from dengine_sm.log._answer_exchange import AnswerExchange
-from dengine_sm.log.contract import Batch, CommitLog
+from dengine_sm.log.contract import Batch
 from dengine_sm.node._applier import Applier
+from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._role import Role
+from dengine_sm.node._snapshots.when_due import Leaving, Reason, why_due
 from dengine_sm.node._snapshotter import Snapshotter
 
 _ANSWER_S = 3.0
 """How long a stopping node waits for a sign of the hosts that remain, before it saves itself."""
-_SCRIPT_S = 60.0
 _KEEP_S = 30.0
 """How long a stopping node waits for a local snapshot of a state that it could not publish."""
 _UNPUBLISHED = (
@@ -52,11 +39,9 @@ class LastSnapshot:
     """The last snapshot of one run of a node."""
 
     _role: Role
-    _log: CommitLog
-    _cluster: ClusterLog | None
+    _manager: MachineManager
     _applier: Applier
     _snapshotter: Snapshotter
-    _answers: AnswerExchange | None = None
     replayed_to: int = 0
     """Up to this index, the state may rest on a replay by other code than has acknowledged it."""
     is_left_to_worker: bool = False
@@ -70,35 +55,48 @@ class LastSnapshot:
     async def note_start(self) -> None:
         """Note how the node has come by its state; it has caught up, and does not serve yet."""
         self.replayed_to = self._applier.received_to
-        if self._cluster is not None and not self._role.is_service:
+        if (log := self._manager.abilities.cluster) is not None and not self._role.is_service:
             with suppress(DEngineError):  # then it saves
-                self._joined = await self._cluster.other_nodes()
+                self._joined = await log.other_nodes()
 
     async def leave(self) -> None:
         """Take the snapshot, unless it exists or is left to others."""
+        log, cluster, applier = self._manager.log, self._manager.abilities.cluster, self._applier
         hosts = await self._snapshotter.turns.leave()
-        if self._log.is_shared:  # the hosts that have left count on this snapshot
-            await self._applier.wait_applied(self._log.last_log_id.index)
-        saved_to = await self._snapshotter.index_for_all()
-        if self._applier.applied.index <= saved_to:
-            if hosts or not self._differs:
-                return
+        if log.is_shared:  # the hosts that have left count on this snapshot
+            await applier.wait_applied(log.last_log_id.index)
+        saved_index = await self._snapshotter.index_for_all()
+        asks_workers = applier.applied.index > saved_index and not self._differs
+        facts = Leaving(
+            applied_index=applier.applied.index,
+            saved_index=saved_index,
+            replayed_index=self.replayed_to,
+            received_index=applier.received_to,
+            hosts=[*hosts.values()],
+            workers=self._role.waiting_workers() if asks_workers else [],
+            has_joined=bool(hosts.keys() & self._joined),
+            run_s=time.monotonic() - self._began_s,
+            answers_differ=self._differs,
+        )
+        if (reason := why_due(facts)) is None:
+            self.is_left_to_worker = bool(facts.workers)
+            return
+        if reason is Reason.DIFFERING_ANSWERS:
             # An index has one snapshot. The proposer accepts nothing by now.
             (batch := Batch()).add_many([b""]).cancel()
-            await self._log.append(batch)
+            await log.append(batch)
             if batch.error is not None:
                 raise batch.error
-            await self._applier.wait_applied(saved_to + 1)
-        workers = [] if self._differs else self._role.waiting_workers()
-        if all([*hosts.values(), *workers]):
-            self.is_left_to_worker = bool(workers)
-            if workers or await self._is_left_to({*hosts}, saved_to):
+            await applier.wait_applied(saved_index + 1)
+        elif reason is Reason.STOP_UNLESS_HOST_LIVES:
+            assert cluster is not None  # only a `SharedLog` knows of other hosts
+            if await cluster.is_any_alive({*hosts}, _ANSWER_S):
                 return
         await self._snapshotter.take_last()
 
     @property
     def _differs(self) -> bool:
-        return self._answers is not None and bool(self._answers.difference)
+        return self._manager.exchange is not None and bool(self._manager.exchange.difference)
 
     async def keep_differing_state(self) -> None:
         """Unless `leave` has succeeded, save on this host a state that no replay would give."""
@@ -107,10 +105,3 @@ class LastSnapshot:
             with suppress(Exception):  # also a bug of the machine, which must not prevent the stop
                 async with asyncio.timeout(_KEEP_S):
                     await self._snapshotter.take_here(is_interim=True)
-
-    async def _is_left_to(self, hosts: set[str], saved_to: int) -> bool:
-        is_brief = bool(hosts & self._joined) and time.monotonic() < self._began_s + _SCRIPT_S
-        is_script = is_brief and self._applier.received_to <= saved_to
-        if self._cluster is None or not (is_script or saved_to < self.replayed_to):
-            return False
-        return await self._cluster.is_any_alive(hosts, _ANSWER_S)

@@ -118,15 +118,16 @@ class MachineManager:
         """Held while a new state is filled from a snapshot: beginning one discards any other."""
         self.on_chunk: Callable[[EntryBlock], None] | None = None
         """Is called with each chunk that the machine has applied, while `applying` is held."""
-        self._source = source
-        self._directory = directory
-        self._snapshots = snapshots
-        self._log = abilities.log
-        self._abilities = abilities
-        self._shared = abilities.shared
+        self.source, self.directory, self.snapshots = source, directory, snapshots
+        self.abilities, self.log, self._shared = abilities, abilities.log, abilities.shared
         self._rebuild: _Rebuild | None = None
         if (converting := abilities.conversion) is not None:
             converting.use_machine(source)
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether the open machine is a custom one, whose versions and sessions the node keeps."""
+        return self.versions is not None
 
     @property
     def is_rebuilding(self) -> bool:
@@ -142,7 +143,7 @@ class MachineManager:
     @property
     def keeps_state(self) -> bool:
         """Whether the next start can use the state."""
-        return self._source.survives is not Survives.NOTHING
+        return self.source.survives is not Survives.NOTHING
 
     @property
     def applied(self) -> LogId:
@@ -151,7 +152,7 @@ class MachineManager:
 
     def _use(self, machine: StateMachine | None) -> None:
         self.machine = machine
-        self.can = None if machine is None else Capabilities.of(machine, self._source.name)
+        self.can = None if machine is None else Capabilities.of(machine, self.source.name)
 
     def target(self) -> StateMachine:
         """Return the machine that entries go to."""
@@ -168,21 +169,21 @@ class MachineManager:
         Raises:
             DataLossError: the log or the snapshots lack something that was committed.
         """
-        source, directory = self._source, self._directory
-        if self._log.is_shared and formats.is_first_release(directory.path):
+        source, directory = self.source, self.directory
+        if self.log.is_shared and formats.is_first_release(directory.path):
             await in_thread(adapter(EarlierDirectory).set_aside, directory.path)
         # Losses are looked for first: a rebuild would replace the state that proves them, and the
         # node would go on without entries that it has acknowledged. A shared log's end is not
         # known yet; the node compares it after its first read barrier.
-        newest = next(iter(await in_thread(self._snapshots.list)), None)
-        if not self._log.is_shared:
+        newest = next(iter(await in_thread(self.snapshots.list)), None)
+        if not self.log.is_shared:
             if newest is not None:
                 last = newest.metadata.last_included
-                refuse_ahead("the newest snapshot", last, self._log, directory)
-            refuse_ahead("the stored state", directory.reached, self._log, directory)
+                refuse_ahead("the newest snapshot", last, self.log, directory)
+            refuse_ahead("the stored state", directory.reached, self.log, directory)
         path, stored_format, opened_by = directory.state, directory.format, directory.state_format
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
-        self.versions = versions_of(source, directory, self._abilities.cluster)
+        self.versions = versions_of(source, directory, self.abilities.cluster)
         reason = reason or await self._why_not_readable()
         if self.versions is not None:
             limits = Capabilities.of(source.sample(), source.name).limit_answers is not None
@@ -190,10 +191,10 @@ class MachineManager:
             if directory.is_new or directory.is_restored:  # `rm -r DATA/*` spares the notes
                 self.answers.keep_only(1, 0)
             # A wrapper that lists the members of 0.7.0 does not forward this newer method.
-            if (log := self._abilities.cluster) is not None and hasattr(log, "answer_exchange"):
+            if (log := self.abilities.cluster) is not None and hasattr(log, "answer_exchange"):
                 self.exchange = log.answer_exchange()
                 self.answers.with_hosts = self.exchange.compare(has_values=not limits)
-        until, level = self._log.last_log_id.index, logging.WARNING
+        until, level = self.log.last_log_id.index, logging.WARNING
         if reason is None and path is not None:
             self._use(machine := source.for_node(path))
             self.sessions = SessionTable(saved := directory.sessions)
@@ -220,14 +221,14 @@ class MachineManager:
                         self.versions.replayed[as_declared(stored_format)] = replayed
                 needed = min(applied.index, self.sessions.index) if saved else applied.index
                 is_overtaken = await self._is_overtaken(applied)
-                if needed + 1 >= self._log.first_index and not is_overtaken:
+                if needed + 1 >= self.log.first_index and not is_overtaken:
                     # Such as that of a refused start.
                     await in_thread(directory.discard_others, source.discard)
                     if head_start is not None:
-                        await head_start.continue_check(machine, self._log)
+                        await head_start.continue_check(machine, self.log)
                     return
                 reason = f"it ends at {applied}, and the log starts after that"
-                if needed + 1 >= self._log.first_index:
+                if needed + 1 >= self.log.first_index:
                     reason, level = "another host has published a later one", logging.INFO
                 elif needed < applied.index:
                     reason = f"its sessions end at index {needed}, and the log starts after that"
@@ -235,15 +236,15 @@ class MachineManager:
         if directory.is_restored:
             reason, level = "the directory was restored", logging.INFO
         elif source.survives is Survives.NOTHING or directory.is_new:  # no fault has caused it
-            level = logging.INFO if until or self._log.is_shared else logging.DEBUG
+            level = logging.INFO if until or self.log.is_shared else logging.DEBUG
         if head_start is None or not await self._begin_with(head_start, until):
             await self.rebuild(reason or "it is not there", until, level)
         if head_start is not None:
-            await head_start.continue_check(self.target(), self._log)
+            await head_start.continue_check(self.target(), self.log)
 
     async def _is_overtaken(self, applied: LogId) -> bool:
         """Tell whether a snapshot can spare a custom machine a replay, which edits may change."""
-        log, source = self._abilities.cluster, self._source
+        log, source = self.abilities.cluster, self.source
         if self.versions is None or log is None or source.is_one_instance or source.shares_state:
             return False
         newest = await log.newest_published()
@@ -253,10 +254,10 @@ class MachineManager:
 
     async def _begin_with(self, head_start: HeadStart, until: int) -> bool:
         """Begin a state in memory with the rows that this process has, in place of a snapshot."""
-        source = self._source
-        if source.survives is not Survives.NOTHING or not head_start.has_rows_for(self._log):
+        source = self.source
+        if source.survives is not Survives.NOTHING or not head_start.has_rows_for(self.log):
             return False
-        path = await in_thread(self._directory.new_state, source.discard)
+        path = await in_thread(self.directory.new_state, source.discard)
         await in_thread(source.claim, path)
         await in_thread((machine := source.for_node(path)).start)
         if not head_start.fill(machine):
@@ -268,19 +269,19 @@ class MachineManager:
 
     async def _why_not_readable(self) -> str | None:
         """Return why a state of an unlisted version is rebuilt; warn if it has to be used."""
-        versions, stored = self.versions, as_declared(self._directory.state_format)
+        versions, stored = self.versions, as_declared(self.directory.state_format)
         if versions is None or not stored or stored in versions.readable:
             return None
         reason = f"it has format {stored!r}, which {versions.own!r} does not list as readable"
         # `begin_state` refuses the data of a machine with another name.
         if stored.partition("/")[0] == versions.own.partition("/")[0]:
             if self._shared is not None:
-                await fetch_snapshot(self._shared, self._snapshots, self._source)
-            listed = [one.metadata for one in await in_thread(self._snapshots.list)]
+                await fetch_snapshot(self._shared, self.snapshots, self.source)
+            listed = [one.metadata for one in await in_thread(self.snapshots.list)]
             ends = [one.last_included.index for one in listed if versions.reads(one.format)]
-            if max(ends, default=0) + 1 >= self._log.first_index:
+            if max(ends, default=0) + 1 >= self.log.first_index:
                 return reason
-        check_readable(self._directory.path, stored, self._source.formats())
+        check_readable(self.directory.path, stored, self.source.formats())
         logger.warning(
             "the node starts on the stored state, because no snapshot and log can rebuild it, "
             "although %s. If the code reads that format, list it in readable_formats",
@@ -292,10 +293,10 @@ class MachineManager:
         if self._shared is not None:
             if applied != LogId.ZERO:
                 await self._shared.check_state(applied)
-        elif applied > self._log.last_log_id:
+        elif applied > self.log.last_log_id:
             # Also a later start that would rebuild the state has to refuse.
-            await in_thread(self._directory.note_reached, applied)
-            refuse_ahead("the stored state", applied, self._log, self._directory)
+            await in_thread(self.directory.note_reached, applied)
+            refuse_ahead("the stored state", applied, self.log, self.directory)
 
     # Rebuilding
 
@@ -308,8 +309,8 @@ class MachineManager:
             level: of the log output.
         """
         logger.log(level, "rebuilding the state: %s", reason)
-        if self.machine is not None and self._directory.state is not None:
-            await in_thread(unseal, self._directory.state)  # in case of a kill before the switch
+        if self.machine is not None and self.directory.state is not None:
+            await in_thread(unseal, self.directory.state)  # in case of a kill before the switch
         async with self.building:
             await self._begin_rebuild(reason, until)
 
@@ -319,34 +320,34 @@ class MachineManager:
         if rebuild is not None:
             until = max(until, rebuild.until)
             await in_thread(rebuild.machine.stop)
-        elif self._source.is_one_instance:  # it is refilled; the node does not serve yet
+        elif self.source.is_one_instance:  # it is refilled; the node does not serve yet
             await in_thread(self.target().stop)
             self._use(None)
         await self.rebuild(reason, until, logging.INFO)
 
     async def _begin_rebuild(self, reason: str, until: int) -> None:
-        source = self._source
+        source = self.source
         if source.is_one_instance and self.machine is not None:
             raise CorruptionError(f"{reason}; start the node again to refill this state machine")
         if self.answers is not None and self.answers.with_hosts is not None:
             self.answers.with_hosts.forget()  # a purge may have erased their entries meanwhile
         if self._shared is not None:  # it may have purged entries after this node's snapshots
-            await fetch_snapshot(self._shared, self._snapshots, self._source)
+            await fetch_snapshot(self._shared, self.snapshots, self.source)
         # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory
         # that the next start discards, and the old state for `dengine-sm recover`.
         machine, directory, sessions = await begin_state(
-            source, self._directory, self._snapshots, self.versions, self._abilities
+            source, self.directory, self.snapshots, self.versions, self.abilities
         )
-        if (applied := machine.last_applied()).index + 1 < self._log.first_index:
+        if (applied := machine.last_applied()).index + 1 < self.log.first_index:
             await in_thread(machine.stop)
-            await refuse_gap(machine, applied, self._log, self._snapshots, self.versions)
+            await refuse_gap(machine, applied, self.log, self.snapshots, self.versions)
         self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)
         self.sessions = sessions
-        if (versions := self.versions) is None or self._log.is_shared:
+        if (versions := self.versions) is None or self.log.is_shared:
             return
         # No snapshot names the version, or 0.4.0 may have raised it since without an entry.
-        if not applied.index or is_older(versions.current, self._directory.format):
-            versions.begin(await version_after(self._log, applied.index))
+        if not applied.index or is_older(versions.current, self.directory.format):
+            versions.begin(await version_after(self.log, applied.index))
 
     async def finish_rebuild(self) -> bool:
         """Let the new state take the place of the old one if it has caught up.
@@ -374,7 +375,7 @@ class MachineManager:
         with suppress(Exception):  # the old state is damaged
             if old is not None and old is not self.overwritten:  # whose state is the new one
                 await in_thread(old.stop)
-            await in_thread(self._directory.discard_others, self._source.discard)
+            await in_thread(self.directory.discard_others, self.source.discard)
         duration_s = time.monotonic() - rebuild.began_s
         if applied != LogId.ZERO:
             logger.info("the state is rebuilt up to %s, in %.1f s", applied, duration_s)
@@ -389,7 +390,7 @@ class MachineManager:
     async def _use_state(self, machine: StateMachine, path: Path, sessions: bytes) -> None:
         own = format_of(machine)
         format = own if self.versions is None else as_custom(self.versions.entry_format)
-        await in_thread(self._directory.use_state, path, self._source.name, format, sessions, own)
+        await in_thread(self.directory.use_state, path, self.source.name, format, sessions, own)
 
     async def record_version(self) -> None:
         """Correct the version that an empty state was given before the log had named its own."""
@@ -398,7 +399,7 @@ class MachineManager:
 
     async def _record_version(self, machine: StateMachine) -> None:
         """Record the version of the next entry; after a crash, none before it is applied again."""
-        if self._rebuild is None and (path := self._directory.state) is not None:
+        if self._rebuild is None and (path := self.directory.state) is not None:
             await machine.flush_async()
             await self._record(machine, path)
 
@@ -417,7 +418,7 @@ class MachineManager:
                 await self._save_sessions()
 
     async def _save_sessions(self) -> None:
-        machine, path = self.machine, self._directory.state
+        machine, path = self.machine, self.directory.state
         is_in_step = self._rebuild is None and self.sessions.index == self.applied.index
         if is_in_step and machine is not None and path is not None:
             await self._record(machine, path)
@@ -430,14 +431,14 @@ class MachineManager:
         """
         last = self.applied.index
         if self.sessions.index > last and self._rebuild is None:  # a write has failed
-            self.sessions = SessionTable(self._directory.sessions)
+            self.sessions = SessionTable(self.directory.sessions)
         table = self.sessions
         if not table.is_used:
             table.index = last
         if table.index > last:
             raise StateDamagedError(f"it ends at index {last}, its sessions at {table.index}")
         if table.index < last:
-            async with aclosing(self._log.follow(table.index + 1)) as items:
+            async with aclosing(self.log.follow(table.index + 1)) as items:
                 async for item in items:
                     if isinstance(item, Committed):
                         table.admit(EntryBlock.of(item.entries[: last - table.index]))
@@ -447,7 +448,7 @@ class MachineManager:
     def _has_envelopes(self, entries: EntryBlock) -> bool:
         can = self._rebuild.can if self._rebuild else self.can
         # The key-value store is spared the search.
-        is_key_value = self.versions is None and can is not None and can.upgrade_commands
+        is_key_value = not self.is_custom and can is not None and can.upgrade_commands
         return not is_key_value and Envelope in map(type, entries.payloads)
 
     # Space
@@ -456,24 +457,24 @@ class MachineManager:
         """After a snapshot, erase the notes of the entries that a purge has deleted."""
         if self.answers is not None:
             # A node may learn late that a shared log was purged, but a purge waits for snapshots.
-            first = previous_snapshot + 1 if self._log.is_shared else self._log.first_index
-            self.answers.keep_only(first, self._log.last_log_id.index)
+            first = previous_snapshot + 1 if self.log.is_shared else self.log.first_index
+            self.answers.keep_only(first, self.log.last_log_id.index)
 
     def state_bytes(self) -> int | None:
         """Return the size of the state in use; None if the node cannot see where it is stored."""
-        engine, source = offered(engine_of(self.machine), SupportsSize), self._source
+        engine, source = offered(engine_of(self.machine), SupportsSize), self.source
         if engine is not None and isinstance(size_bytes := engine.size_bytes, int):
             return size_bytes
         if source.survives is Survives.NOTHING or source.is_one_instance or source.destroys:
             return None
-        return directory_bytes(path) if (path := self._directory.state) else 0
+        return directory_bytes(path) if (path := self.directory.state) else 0
 
     async def switch_to(self, machine: StateMachine, path: Path) -> None:
         """Let an equal state take the place of the one in use; `applying` is held."""
         try:
             await self._record(machine, path)
         finally:  # a cancelled call has recorded it, too
-            if self._directory.state == path:
+            if self.directory.state == path:
                 self._use(machine)
 
     # Applying
@@ -511,18 +512,18 @@ class MachineManager:
                 if (change := change_in(stored.payloads[0])) and self.versions.counts(change):
                     sessions.inherit_from(change.old)
                 entries = self.versions.admit(stored)
-                if entries.format != as_declared(self._directory.format):
+                if entries.format != as_declared(self.directory.format):
                     await self._record_version(machine)
             if self._has_envelopes(stored) or (change and (change.is_strict or sessions.is_used)):
                 entries, verdicts = await self._admit_to_sessions(stored, entries)
             sessions.index = entries.last_id.index
             try:
-                if self.versions is None:
+                if not self.is_custom:
                     results = await machine.apply_chunk(entries)
                 else:
                     results, self.chunk_s = await apply_timed(machine, entries)
             except BaseException as exc:
-                if self.versions is not None and is_error(exc):
+                if self.is_custom and is_error(exc):
                     self._explain(entries, exc)
                 raise
             if not hasattr(results, "__len__"):
@@ -552,7 +553,7 @@ class MachineManager:
         self, stored: EntryBlock, unescaped: EntryBlock
     ) -> tuple[EntryBlock, list[Verdict]]:
         sessions = self.sessions
-        if not self._directory.sessions:
+        if not self.directory.sessions:
             # Before the state changes: a start replays only a table that it finds.
             sessions.is_used = True
             await self._save_sessions()
@@ -563,7 +564,7 @@ class MachineManager:
 
     def _explain(self, entries: EntryBlock, error: BaseException) -> None:
         """Note where a custom machine has failed; raise `StateDamagedError` if that is damage."""
-        failed = FailedCommand.of(self._source.name, self.target(), entries, error)
+        failed = FailedCommand.of(self.source.name, self.target(), entries, error)
         if isinstance(error, CorruptionError):
             text = (
                 f"{one_line(error)}{raised_at(error)}, while applying {locate(entries, error)[0]}"
@@ -585,9 +586,9 @@ class MachineManager:
         self, clause: str, expected: str, observed: str, chunk: EntryBlock
     ) -> PluginError:
         finding = f"{clause}: expected {expected}, observed {observed}"
-        text = f"the state machine {self._source.name!r} breaks the contract: {finding}"
+        text = f"the state machine {self.source.name!r} breaks the contract: {finding}"
         text += f"{defined_at(self.target(), 'apply_chunk')}, for {locate(chunk)[0]}"
-        return ContractViolationError(text, name=self._source.name, findings=[finding])
+        return ContractViolationError(text, name=self.source.name, findings=[finding])
 
     async def settings_command(self, node: str) -> bytes | None:
         """Ask the machine for its settings, between two chunks."""
@@ -617,6 +618,6 @@ class MachineManager:
             # Only after `stop` has returned are the files complete. During a rebuild, `applied`
             # belongs to the new state, and the old one must not be recorded as sound.
             if is_sound and rebuild is None:
-                await in_thread(self._directory.mark_closed, applied, self.sessions.pack())
-            elif self._directory.state is not None:
-                await in_thread(unseal, self._directory.state)
+                await in_thread(self.directory.mark_closed, applied, self.sessions.pack())
+            elif self.directory.state is not None:
+                await in_thread(unseal, self.directory.state)

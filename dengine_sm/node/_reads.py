@@ -27,7 +27,6 @@ from dengine_sm.errors import (
     StorageError,
     UnsupportedError,
 )
-from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
@@ -109,7 +108,6 @@ class Reads:
     Args:
         manager: has the machine.
         applier: applies to it.
-        log: of the node.
         running: returns what the machine offers, or raises `NotRunningError`.
         clock: of the log.
     """
@@ -118,7 +116,6 @@ class Reads:
         self,
         manager: MachineManager,
         applier: Applier,
-        abilities: LogAbilities,
         running: Callable[[], Capabilities],
         clock: LogClock,
     ) -> None:
@@ -126,7 +123,7 @@ class Reads:
         self._queries, self._gets = QueryThreads(), QueryThreads()
         """Two pools, so that queries whose callers have given up delay no other read."""
         self._manager, self._applier, self._running = manager, applier, running
-        self._files, self._shared = abilities.local_files, abilities.shared
+        self._files, self._shared = manager.abilities.local_files, manager.abilities.shared
         self._unapplied = 0
         """An index that queries no longer wait for, as while the disk is full."""
         self._readers: list[asyncio.Future[None]] = []

@@ -17,7 +17,7 @@ import attrs
 from dengine_sm._base.short_traceback import short_traceback
 from dengine_sm.config import NodeConfig
 from dengine_sm.log.store import StoreFullError
-from dengine_sm.node._directory import DataDirectory, is_only_restored
+from dengine_sm.node._directory import is_only_restored
 from dengine_sm.node._failed_command import FailedCommand
 from dengine_sm.node._machine_manager import MachineManager
 
@@ -37,20 +37,19 @@ class Remedy:
     _error: BaseException
     _config: NodeConfig
     _manager: MachineManager
-    _directory: DataDirectory
-    _is_shared: bool
     _is_copy: bool
     """Whether the data directory is a temporary one."""
 
     def report(self, *, may_wait: bool) -> None:
         """Log it now, unless that may wait for `report_after_search`, and needs the shared log."""
+        directory = self._manager.directory
         if (entry := self._failed.entry) is None or (notes := self._manager.answers) is None:
             self._log(is_answered=None)
-        elif notes.has_note(entry[0]) or entry[0] <= self._directory.reached.index:
+        elif notes.has_note(entry[0]) or entry[0] <= directory.reached.index:
             self._log(is_answered=True)
-        elif not self._is_shared:
+        elif not self._manager.log.is_shared:
             # A restored log may have been answered elsewhere, and no backup has the notes.
-            self._log(is_answered=None if is_only_restored(self._directory.path) else False)
+            self._log(is_answered=None if is_only_restored(directory.path) else False)
         elif not may_wait or self._manager.exchange is None:
             self._log(is_answered=None)
 
@@ -97,7 +96,7 @@ class Remedy:
         first, last = min(failed.suspects), max(failed.suspects)
         data, legend = "DATA", ". DATA is the directory, URL or backup"
         options, then = "", "use that"
-        if self._is_shared:
+        if self._manager.log.is_shared:
             data, new = "OLD.toml", "NEW.toml"
             legend = ". These files configure a node of this log, and one of a new log"
             if config.log.url:  # it may hold a password

@@ -27,7 +27,7 @@ class Shipped:
     ) -> None:
         self._directory, self._snapshotter, self._applier = directory, snapshotter, applier
         self.data_dir, self.log, self.settings, self.gate = directory.path, log, settings, gate
-        self.take_snapshot, self.kept_count = snapshotter.take, snapshotter.kept_count
+        self.take_snapshot, self.kept_count = snapshotter.take, snapshotter.purger.kept_count
 
     async def take_last_snapshot(self) -> PublishedSnapshot:
         await self._applier.wait_applied(self.log.last_log_id.index)
@@ -43,4 +43,4 @@ class Shipped:
 
     @property
     def newest_snapshot(self) -> PublishedSnapshot | None:
-        return self._snapshotter.newest_regular
+        return self._snapshotter.newest.regular

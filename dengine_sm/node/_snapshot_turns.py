@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, suppress
 
 from dengine_sm._base.platform import is_daemonic
 from dengine_sm.errors import DEngineError
-from dengine_sm.log._abilities import ClusterLog, LogAbilities
+from dengine_sm.log._abilities import ClusterLog
 from dengine_sm.log._records import Activity, Duty
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._machine_manager import MachineManager
@@ -30,8 +30,8 @@ _LONGEST_TURN_S = 600.0
 class Turns:
     """One host's part; it does nothing for other machines, or on a log without duties."""
 
-    def __init__(self, manager: MachineManager, applier: Applier, abilities: LogAbilities) -> None:
-        self._manager, self._applier, self._abilities = manager, applier, abilities
+    def __init__(self, manager: MachineManager, applier: Applier) -> None:
+        self._manager, self._applier, self._abilities = manager, applier, manager.abilities
         self.log: ClusterLog | None = None
         """The log, once this host has told its duty there."""
         self._format = ""

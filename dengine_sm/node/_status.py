@@ -127,7 +127,7 @@ class StatusMethods:
         server, it is the size of the newest snapshot.
         """
         size = self._core.manager.state_bytes()
-        return self._core.snapshotter.size_bytes if size is None else size
+        return self._core.snapshotter.newest.size_bytes if size is None else size
 
     async def describe_log(self) -> Mapping[str, Any] | None:
         """Return what a shared log knows of its servers and nodes; None for a log of one node."""
@@ -171,9 +171,9 @@ class StatusMethods:
     def statistics(self) -> NodeStatistics:
         """Return what was counted since the node was started."""
         core, taken_at, free_bytes = self._core, 0.0, 0
-        snapshotter = core.snapshotter
+        newest = core.snapshotter.newest
         with suppress(OSError):
-            taken_at = newest.directory.stat().st_mtime if (newest := snapshotter.newest) else 0.0
+            taken_at = newest.snapshot.directory.stat().st_mtime if newest.snapshot else 0.0
         with suppress(OSError):
             free_bytes = shutil.disk_usage(core.directory.path).free
         return NodeStatistics(
@@ -181,8 +181,8 @@ class StatusMethods:
             syncs=core.log_abilities.syncs,
             pending=core.front.pending,
             failed=core.front.failed,
-            replay_bytes=0 if core.stopped.is_set() else core.log.bytes_since(snapshotter.index),
-            snapshot_bytes=snapshotter.size_bytes,
+            replay_bytes=0 if core.stopped.is_set() else core.log.bytes_since(newest.index),
+            snapshot_bytes=newest.size_bytes,
             free_bytes=free_bytes,
             snapshot_time=taken_at,
         )
@@ -190,7 +190,7 @@ class StatusMethods:
     def status(self) -> NodeStatus:
         """Return what the node knows of itself; answers also while it is stopped."""
         core = self._core
-        newest, machine = core.snapshotter.newest, core.manager.machine
+        newest, machine = core.snapshotter.newest.snapshot, core.manager.machine
         status = NodeStatus(
             name=core.config.node.name,
             backend=core.source.name,

@@ -59,12 +59,10 @@ class Trials:
     """The trials of a running node, which must not harm the state in use."""
 
     def __init__(
-        self,
-        source: MachineSource,
-        manager: MachineManager,
-        on_damage: Callable[[CorruptionError], None],
+        self, manager: MachineManager, on_damage: Callable[[CorruptionError], None]
     ) -> None:
-        self._source, self._manager, self._on_damage = source, manager, on_damage
+        self._manager, self._on_damage = manager, on_damage
+        self._source = source = manager.source
         self._is_separate = False if source.destroys or source.shares_state else None
         """Whether each machine has a state of its own in its directory; None until it is seen."""
         self._not_checked = ""

@@ -22,7 +22,7 @@ from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.log._abilities import ClusterLog
 from dengine_sm.log._version_entries import Change
-from dengine_sm.log.contract import Batch, SharedCommitLog
+from dengine_sm.log.contract import Batch
 from dengine_sm.node._applier import Applier, SupersededError
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._proposer import Proposer
@@ -43,7 +43,6 @@ class Upgrade:
 
     _versions: Versions
     _manager: MachineManager
-    _shared: SharedCommitLog | None
     _log: ClusterLog | None
     _proposer: Proposer
     _applier: Applier
@@ -117,7 +116,7 @@ class Upgrade:
             SupersededError: a published snapshot has to replace the state.
         """
         versions, log = self._versions, self._log
-        if log is None or self._shared is None or versions.current in self._asked_for:
+        if log is None or versions.current in self._asked_for:
             return
         await self._manager.record_version()  # so that the old code still starts on this directory
         # Without them, the replay comes first: if it fails, the old version still starts.
@@ -135,7 +134,7 @@ class Upgrade:
             # Not through the proposer, which would wait until the entry is applied.
             batch = Batch()
             batch.add_many([versions.entry()]).cancel()
-            await self._shared.append(batch)
+            await log.append(batch)
             index = await self._before_next_entry(log)
             if not index and batch.error is not None:
                 raise batch.error

@@ -449,7 +449,7 @@ async def test_the_old_code_starts_again_if_the_new_one_cannot_load_the_last_sna
 
 
 async def test_the_snapshots_of_handovers_expire(monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._snapshotter._KEPT_AT_STOP", 3)
+    monkeypatch.setattr("dengine_sm.node._snapshots.retention._KEPT_AT_STOP", 3)
     async with AsyncExitStack() as stack:
         for name in "abcde":
             count = await count_up(node := await stack.enter_async_context(node_on(name)))

@@ -281,12 +281,12 @@ async def test_a_lower_retention_frees_a_stream_that_has_filled_before_its_first
             await freed.put(os.urandom(VALUE_BYTES))
             return True
 
-    monkeypatch.setattr("dengine_sm.node._snapshotter._POLL_S", 1000)
+    monkeypatch.setattr("dengine_sm.node._snapshots.schedule._POLL_S", 1000)
     async with serving(MONTH) as full:
         with pytest.raises(DEngineError, match="is full"):
             for _ in range(1000):
                 await full.put(os.urandom(50_000))
-    monkeypatch.setattr("dengine_sm.node._snapshotter._POLL_S", 0.05)
+    monkeypatch.setattr("dengine_sm.node._snapshots.schedule._POLL_S", 0.05)
 
     async with serving(LOWER) as freed:
         assert await freed.get() == full.value

@@ -12,19 +12,19 @@ from dengine_sm.node._internal import core_of
 
 
 def test_a_write_causes_no_reading_and_a_new_retention_is_seen_at_once(tmp_path, monkeypatch):
-    for name, value in ("_RETENTION_S", math.inf), ("_POLL_S", 3600):
-        monkeypatch.setattr(f"dengine_sm.node._snapshotter.{name}", value)
+    for name, value in ("retention._RETENTION_S", math.inf), ("schedule._POLL_S", 3600):
+        monkeypatch.setattr(f"dengine_sm.node._snapshots.{name}", value)
     with connect(Sum, tmp_path) as host:
         host.execute(b"add 1")
-        snapshotter, reads = core_of(hosting(host).node).snapshotter, []
-        history = snapshotter._history
-        snapshotter._history = lambda: reads.append(1) or history()
+        purger, reads = core_of(hosting(host).node).snapshotter.purger, []
+        history = purger.history
+        purger.history = lambda: reads.append(1) or history()
         os.utime(tmp_path / ".connect", (1, 1))
 
         for _ in range(3):
             host.execute(b"add 1")
-            assert (snapshotter._max_age_s(), reads) == (0, [1])
+            assert (purger.polled_history().max_age_s, reads) == (0, [1])
 
         with connect(Sum, tmp_path, history=HistorySection(max_age_s=60)) as other:
             other.execute(b"add 1")
-            assert snapshotter._max_age_s() == 60
+            assert purger.polled_history().max_age_s == 60

@@ -99,7 +99,7 @@ async def snapshot(tmp_path):
     async with NodeBuilder(config_of(tmp_path / "single")).state_machine(Books).build() as node:
         await node.execute(Books.sell)
         await node.take_snapshot()
-        return core_of(node).snapshotter.newest
+        return core_of(node).snapshotter.newest.snapshot
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,8 @@ async def test_a_node_warns_once_and_never_drops_retained_history(start, caplog)
     for Limited.percent in 69, 70, 90:
         await until_async(
             lambda: (
-                core_of(node).snapshotter.space.measured == Space(Limited.percent, 100, "the plan")
+                core_of(node).snapshotter.purger.space.measured
+                == Space(Limited.percent, 100, "the plan")
             )
         )
         assert ("warning" in await node.describe_log()) == (Limited.percent >= 70)

@@ -25,6 +25,7 @@ from dengine_sm.node import _remedy
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import DEFAULT_ROLE, Role
+from dengine_sm.node._snapshots.when_due import Reason
 from dengine_sm.server._monitoring import Monitoring
 
 
@@ -323,9 +324,9 @@ async def test_answers_bring_a_snapshot_forward_only_for_the_limit_of_the_store(
         await exchange(node)
         assert node.statistics().replay_bytes == before
 
-    assert not core.snapshotter._is_due()
+    assert core.snapshot_schedule.reason() is None
     monkeypatch.setattr(Store, "max_bytes", 3 * before + 1, raising=False)
-    assert core.snapshotter._is_due()
+    assert core.snapshot_schedule.reason() is Reason.SPACE
 
 
 @pytest.mark.slow

@@ -184,7 +184,7 @@ async def test_a_visitor_hands_its_state_over_only_if_no_service_does(start, cap
 
     with pytest.raises(UpgradeRequiredError):
         await visitor.wait_stopped()
-    assert (core_of(visitor).snapshotter.index == 1) is not has_service
+    assert (core_of(visitor).snapshotter.newest.index == 1) is not has_service
     assert "are replayed by" not in caplog.text
 
 

@@ -8,11 +8,6 @@ import threading
 import time
 
 import pytest
-from dengine_sm._admin.purge import purge
-from dengine_sm.config import BackupSection, HistorySection, SnapshotSection
-from dengine_sm.kv import Put, encode_command
-from dengine_sm.node._internal import core_of
-from dengine_sm.snapshots import SnapshotStore, digest_of
 from node.snapshotting_nodes import FOR_EVER_S, Prompt, published, settled
 from node.snapshotting_nodes import _short_polls as _short_polls
 from node.snapshotting_nodes import start as start
@@ -21,6 +16,11 @@ from support.sums import Sum
 from support.wallets import crash, total, wallet
 
 from dengine_sm import SnapshotError, Survives
+from dengine_sm._admin.purge import purge
+from dengine_sm.config import BackupSection, HistorySection, SnapshotSection
+from dengine_sm.kv import Put, encode_command
+from dengine_sm.node._internal import core_of
+from dengine_sm.snapshots import SnapshotStore, digest_of
 
 
 @pytest.fixture
@@ -77,9 +77,9 @@ async def work(*nodes, seconds=FOR_EVER_S):
 
 
 async def test_slow_commands_cause_a_snapshot_that_bounds_the_replay(start, machine, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._snapshotter._REPLAY_S", 0)
+    monkeypatch.setattr("dengine_sm.node._snapshots.when_due._REPLAY_S", 0)
     node = await start("a", machine, is_shared=False)
-    core_of(node).snapshotter._cost_s = 0
+    core_of(node).snapshotter.cost_s = 0
 
     await settled(node, (await node.propose(b"add 1")).index)
     await crash(node)
@@ -90,7 +90,7 @@ async def test_slow_commands_cause_a_snapshot_that_bounds_the_replay(start, mach
 
 async def test_a_slow_snapshot_is_due_only_after_more_work(start, machine, monkeypatch):
     node = await start("a", machine, is_shared=False)
-    snapshotter, now_s = core_of(node).snapshotter, time.perf_counter
+    now_s = time.perf_counter
     machine.may_save.clear()
     index = await work(node)
     await until_async(lambda: saved_by(machine))
@@ -99,7 +99,7 @@ async def test_a_slow_snapshot_is_due_only_after_more_work(start, machine, monke
     await settled(node, index)
 
     await work(node, seconds=3000)
-    assert not snapshotter._is_due_by_work()
+    assert not core_of(node).snapshot_schedule.reason()
     await settled(node, await work(node, seconds=2000))
 
 
@@ -109,7 +109,7 @@ async def test_work_causes_no_snapshot_of_a_state_on_disk(start):
 
     core_of(node).applier.work_s += FOR_EVER_S
 
-    assert not core_of(node).snapshotter._is_due_by_work()
+    assert not core_of(node).snapshot_schedule.reason()
 
 
 @pytest.mark.parametrize("max_age_s", [0, FOR_EVER_S])
@@ -130,12 +130,12 @@ async def test_interim_snapshots_put_off_no_regular_one(start):
         await settled(node, await work(node))
         await node.propose(b"echo " + bytes(70_000))  # the log measures in steps of 64 KiB
     # A poll between an append and its apply takes the snapshot one entry earlier.
-    await until_async(lambda: snapshotter.newest_regular.metadata.last_included.index >= 3)
+    await until_async(lambda: snapshotter.newest.regular.metadata.last_included.index >= 3)
 
     await settled(node, await work(node))
-    os.utime(snapshotter.newest_regular.directory, (0, 0))
+    os.utime(snapshotter.newest.regular.directory, (0, 0))
     await node.propose(b"add 1")
-    await until_async(lambda: snapshotter.newest_regular.metadata.last_included.index >= 5)
+    await until_async(lambda: snapshotter.newest.regular.metadata.last_included.index >= 5)
 
 
 async def test_a_backup_gets_no_interim_snapshot_and_a_purge_deletes_it(start, tmp_path):
@@ -458,7 +458,7 @@ async def test_a_start_computes_the_checksum_of_its_snapshot_once(start, tmp_pat
         )
 
     await node.start()
-    await core_of(node).snapshotter._forget_damaged()
+    await core_of(node).snapshotter.newest.forget_damaged()
 
     assert sum(one.name == "state" for one in files) == 1
 
@@ -478,7 +478,7 @@ async def test_a_damaged_snapshot_of_an_earlier_version_is_no_failure_to_load(st
 @pytest.mark.parametrize("deleted", ["snapshots", "snapshots/*", "snapshots/*/[a-z]*"])
 @pytest.mark.parametrize("machine", ["file", Sum])
 async def test_a_stop_replaces_deleted_snapshots(start, tmp_path, monkeypatch, machine, deleted):
-    monkeypatch.setattr("dengine_sm.node._snapshotter._POLL_S", FOR_EVER_S)
+    monkeypatch.setattr("dengine_sm.node._snapshots.schedule._POLL_S", FOR_EVER_S)
     node = await start("a", machine, is_shared=False)
     for number in range(3):
         await node.propose(

@@ -4,7 +4,6 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from dengine_sm.node._internal import core_of
 from node.snapshotting_nodes import _short_polls as _short_polls
 from node.snapshotting_nodes import published, settled
 from node.snapshotting_nodes import start as start
@@ -12,6 +11,7 @@ from support.polling import until_async
 from support.wallets import Wallet, crash, total, wallet
 
 from dengine_sm import DEngineError, SnapshotError, Survives
+from dengine_sm.node._internal import core_of
 
 in_memory_and_on_disk = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 
@@ -70,7 +70,7 @@ async def test_a_host_saves_once_a_snapshot_covers_its_replay(start):
 @pytest.mark.parametrize("sign", [None, "declared", "runs long", "follows commands"])
 async def test_a_node_that_joins_saves_unless_it_is_a_script(start, monkeypatch, sign):
     if sign == "runs long":
-        monkeypatch.setattr("dengine_sm.node._last_snapshot._SCRIPT_S", 0)
+        monkeypatch.setattr("dengine_sm.node._snapshots.when_due._SCRIPT_S", 0)
     service = await start("service", wallet(1))
     joined = await start("joined", wallet(1), serves=sign == "declared")
     await (service if sign == "follows commands" else joined).propose(b"1")

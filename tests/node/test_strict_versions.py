@@ -87,7 +87,7 @@ async def test_a_replay_closes_the_sessions_whatever_the_class_says(tmp_path):
     await (node := node_of(Strict, tmp_path)).start()
     await send(node, session_id, 2, b"late")
     await crash(node)
-    shutil.rmtree(core_of(node).snapshotter.newest.directory)
+    shutil.rmtree(core_of(node).snapshotter.newest.snapshot.directory)
 
     async with node_of(Lenient, tmp_path) as node:
         assert await node.query_bytes(b"") == b"early"

@@ -256,8 +256,8 @@ class Host:
         with self._archive.open("wb") as file:
             async for piece in self._node.backup():
                 file.write(piece)
-        assert self._core.snapshotter.newest is not None
-        self.report.last_applied = self._core.snapshotter.newest.metadata.last_included
+        assert self._core.snapshotter.newest.snapshot is not None
+        self.report.last_applied = self._core.snapshotter.newest.snapshot.metadata.last_included
 
     async def restore(self) -> None:
         """Replace the data directory by another one that has only the backup."""

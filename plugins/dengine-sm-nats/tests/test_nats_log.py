@@ -238,7 +238,9 @@ async def test_a_full_stream_refuses_commands_until_a_snapshot_makes_room(
 async def test_a_full_stream_takes_commands_when_it_is_made_larger(
     server: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.node._snapshotter._POLL_S", 1000)  # no snapshot makes room
+    monkeypatch.setattr(
+        "dengine_sm.node._snapshots.schedule._POLL_S", 1000
+    )  # no snapshot makes room
     async with server.node(tmp_path, max_bytes=1 << 20) as node:
         with pytest.raises(CommitLogError, match="is full"):
             while True:

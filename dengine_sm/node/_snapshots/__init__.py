@@ -1,0 +1,12 @@
+"""The snapshots of a node: when one is due, how it is taken, and what is deleted after it.
+
+when_due.py       the one function that says whether a snapshot is due, and why
+schedule.py       asks that function while the node serves, and takes the snapshot
+at_stop.py        asks that function when the node of a custom machine stops
+snapshotter.py    takes and publishes a snapshot, also at a snapshot mark of a shared log
+trial_install.py  tests that a custom machine can load the snapshot that it has just written
+turns.py          lets the hosts of a custom machine take snapshots one at a time
+newest.py         remembers the newest snapshot in the data directory
+retention.py      deletes the snapshots and log entries that are no longer retained
+defragment.py     replaces the state by a new one from a snapshot, to give disk space back
+"""

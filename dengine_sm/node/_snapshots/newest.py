@@ -1,0 +1,98 @@
+"""Remembers the newest snapshot in a node's data directory, and notices its damage or deletion.
+
+A snapshot that only shortens a replay is an *interim* snapshot. It is no part of the history: it
+stays on this host, and the next snapshot replaces it. All other snapshots are *regular* ones.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+
+from dengine_sm._base.threads import in_thread
+from dengine_sm.contract import LogId
+from dengine_sm.errors import SnapshotError, StorageError
+from dengine_sm.files import storage_errors
+from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, describe
+
+logger = logging.getLogger("dengine_sm.snapshots")
+
+
+class NewestSnapshot:
+    """What one run of a node knows of the newest snapshots in its data directory."""
+
+    def __init__(self, store: SnapshotStore) -> None:
+        self._store = store
+        self.snapshot: PublishedSnapshot | None = None
+        self.before_interim: PublishedSnapshot | None = None
+        """The newest regular snapshot if the newest snapshot is an interim one; otherwise None."""
+        self.installed: LogId | None = None
+        """The last entry of the snapshot that the node's start has verified and installed."""
+        self.is_overdue = False
+        """Whether a snapshot was due at the start, or was deleted, and none was taken since."""
+        self.previous_index = self.previous_regular_index = 0
+        """The values that `index` and `regular_index` had before the newest snapshot."""
+
+    @property
+    def index(self) -> int:
+        """The log index at which the newest snapshot ends; 0 without a snapshot."""
+        return self.snapshot.metadata.last_included.index if self.snapshot else 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the newest snapshot; 0 without a snapshot."""
+        return self.snapshot.size_bytes if self.snapshot else 0
+
+    @property
+    def regular(self) -> PublishedSnapshot | None:
+        """The newest snapshot that is not an interim snapshot."""
+        return self.before_interim or self.snapshot
+
+    @property
+    def regular_index(self) -> int:
+        """The log index at which the newest regular snapshot ends; 0 without such a snapshot."""
+        return one.metadata.last_included.index if (one := self.regular) else 0
+
+    def find(self) -> None:
+        """Look up the newest snapshot in the data directory; this reads files."""
+        self.snapshot = next(iter(self._store.list()), None)
+
+    def note_previous(self) -> None:
+        """Remember where the newest snapshots end, because another snapshot is about to follow."""
+        self.previous_index, self.previous_regular_index = self.index, self.regular_index
+
+    async def use(self, taken: PublishedSnapshot, *, is_interim: bool) -> None:
+        """Make a snapshot the newest, and delete the interim snapshot that it replaces."""
+        replaced = self.before_interim and self.snapshot
+        self.before_interim = self.regular if is_interim else None
+        self.snapshot, self.is_overdue = taken, False
+        if replaced and replaced.directory != taken.directory:
+            with storage_errors(replaced.directory, "delete"):
+                await in_thread(self._store.remove, replaced.directory)
+
+    async def forget_damaged(self) -> None:
+        """Verify the newest snapshot, unless the start has done so, and forget it if damaged."""
+        if (newest := self.snapshot) is None or newest.metadata.last_included == self.installed:
+            return
+        try:
+            await in_thread(newest.verify)
+        except SnapshotError as exc:
+            if self.snapshot is newest:
+                logger.warning("this snapshot is not used: %s", exc)
+                self.snapshot = self.before_interim = None
+
+    def forget_deleted(self, *, is_thorough: bool) -> None:
+        """Forget the newest snapshot if its files are gone, and make another snapshot overdue.
+
+        Unless `is_thorough`, this only looks for the directory, so that an idle node opens no file.
+        """
+        if (newest := self.snapshot) is None or (
+            not is_thorough and os.path.exists(newest.directory)
+        ):
+            return
+        with suppress(SnapshotError, StorageError):
+            if describe(newest.directory).size_bytes >= newest.size_bytes:
+                return
+        logger.warning("%s: was deleted while the node ran", newest.directory)
+        self.snapshot, self.before_interim, self.is_overdue = None, None, True

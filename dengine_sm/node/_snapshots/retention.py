@@ -1,0 +1,149 @@
+"""Deletes the snapshots and the log entries that a node no longer has to retain (NODE-9).
+
+The snapshot that a custom machine takes at a clean stop is no reason to purge. Without a retention,
+up to 16 snapshots stay after it, within `min_log_bytes`, and an embedded log below 1 MiB stays
+whole.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+
+from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.source import as_machine_sees
+from dengine_sm.config import HistorySection, NodeConfig
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.files import storage_errors
+from dengine_sm.log._retention import LEAST, covering, kept_count, published_count
+from dengine_sm.log._space import StoreSpace, Wanted
+from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._role import Role
+from dengine_sm.node._snapshots.newest import NewestSnapshot
+from dengine_sm.snapshots import PublishedSnapshot
+
+_RETENTION_S = 10.0
+"""The poll reads the retention this often without a sign of a change, as after a worker's kill."""
+_SMALL_BYTES = 1 << 20
+"""A stop keeps a smaller log in one file; no larger one, since a start reads that file whole."""
+_KEPT_AT_STOP = 16
+"""The snapshot of a stop deletes history only beyond this count, or beyond `min_log_bytes`."""
+
+
+class Purger:
+    """Applies the retention of one run of a node, and tells a shared log how much to keep."""
+
+    def __init__(
+        self, manager: MachineManager, newest: NewestSnapshot, role: Role, config: NodeConfig
+    ) -> None:
+        self._manager, self._newest, self._role, self._log = manager, newest, role, manager.log
+        self.min_log_bytes = config.snapshot.min_log_bytes
+        self.history = role.history or (lambda: config.history)
+        """Returns the retention that this node is configured with; it may read files."""
+        self.purgeable: Callable[[int], int] = lambda index: index
+        """Is given a log index, and returns how far up to it the backup lets the log be purged."""
+        self.is_last = False
+        """Whether the node has begun the snapshot of its stop."""
+        self._polled: tuple[object, float, HistorySection] = None, -math.inf, HistorySection()
+        """The version of `history` that the poll has read, when that was, and its value."""
+        self._purges = 0
+        """How many blocks of `least_history` are running."""
+        self.space: StoreSpace | None = None
+        """The part of a shared log that watches how full its store is."""
+        self._cluster = log = manager.abilities.cluster
+        if log is not None:
+            self.space = log.store_space()
+            log.count_retained, self.space.wanted = self._count_published, self._wanted
+
+    def retention(self, history: Callable[[], HistorySection] | None = None) -> HistorySection:
+        """Return the limits of the history that apply now; `history` replaces `self.history`."""
+        if self._purges:
+            return HistorySection()
+        own, log = (history or self.history)(), self._cluster
+        return own if log is None else covering(own, HistorySection(*log.retention[1:]))
+
+    def polled_history(self) -> HistorySection:
+        """Return `history()` for the poll, which reads its files only if they may have changed.
+
+        Beside a busy thread, each system call stalls the event loop for 5 ms.
+        """
+        version, now_s = self._role.history_version(), time.monotonic()
+        if version != self._polled[0] or now_s > self._polled[1] + _RETENTION_S:
+            self._polled = version, now_s, self.history()
+        return self._polled[2]
+
+    @contextmanager
+    def least_history(self) -> Iterator[None]:
+        """Let the snapshots within the block delete all history that they can."""
+        self._purges += 1
+        try:
+            yield
+        finally:
+            self._purges -= 1
+
+    def keeps_whole_log(self) -> bool:
+        """Tell whether a stop leaves a small log in one file, so that edited code can replay it."""
+        is_plain_stop = self.is_last and self.retention() == HistorySection()
+        is_small = self._log.bytes_since(0) < min(_SMALL_BYTES, self.min_log_bytes)
+        return is_plain_stop and is_small and self._log.first_index == 1
+
+    async def purge_for(self, newest: SnapshotMetadata, *, is_interim: bool = False) -> None:
+        """After a new snapshot, keep only the retained snapshots and the log after the oldest."""
+        manager, store = self._manager, self._manager.snapshots
+        if present := manager.machine:  # a rebuilt machine may have replaced the saved one
+            present.update_last_snapshot_metadata(as_machine_sees(newest))
+            # After a crash, the log must not begin later than the state or its session table ends.
+            await present.flush_async()
+            await manager.save_sessions()
+        listed, count = await in_thread(store.list), LEAST
+        if not self._log.is_shared:  # the servers of a shared log have its history
+            with storage_errors(store.directory, "read"):
+                count = self.kept_count(self._starts(listed), is_extra=is_interim)
+        oldest = listed[count - 1] if count <= len(listed) else None
+        index = await in_thread(store.keep, LEAST, oldest) if oldest else 0
+        if index and not (is_interim and self._log.is_shared):
+            await self._log.purge(self.purgeable(index))
+        manager.forget_answers(self._newest.previous_index)
+
+    def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
+        """Return how many snapshots are retained now; `log/_retention.py` describes `starts`."""
+        limits = self.retention()
+        # A restart is no reason to purge, and neither is a slow command.
+        if (is_extra or self.is_last) and limits == HistorySection():
+            limits = HistorySection(max_bytes=self.min_log_bytes)
+            return min(kept_count(limits, starts), _KEPT_AT_STOP)
+        return kept_count(limits, starts)
+
+    def _starts(self, listed: Sequence[PublishedSnapshot]) -> Iterator[tuple[float, int]]:
+        now_s, size_bytes = time.time(), 0
+        for one in listed:
+            size_bytes += one.size_bytes
+            log_bytes = self._log.bytes_since(one.metadata.last_included.index)
+            yield now_s - one.directory.stat().st_mtime, size_bytes + log_bytes
+        if self._log.first_index == 1:
+            yield 0, size_bytes + self._log.bytes_since(0)
+
+    def _wanted(self, stored: HistorySection) -> Wanted:
+        """Return what a full store has to keep, given the retention that its log stores."""
+        if self._purges:
+            return Wanted(HistorySection(), is_purge=True)
+        if self._role.is_visitor:
+            return Wanted(HistorySection(max_age_s=math.inf))
+        limits = self._role.new_history() or covering(self.history(), stored)
+        return Wanted(limits, self._newest.size_bytes, self.min_log_bytes)
+
+    def _count_published(self, times_ms: Sequence[int]) -> int:
+        """Return how many snapshots of a shared log are retained, given when they were taken."""
+        if self._role.is_visitor and not self._purges:
+            return len(times_ms) + 1
+        newest, log = self._newest, self._cluster
+        count = published_count(self.retention(), newest.size_bytes, self.min_log_bytes, times_ms)
+        if self._purges or log is None or not log.is_mark_extra():
+            return count
+        # The snapshot is for a stop or a change of version, so keep as much as `kept_count` does.
+        # Each snapshot with the log after it is estimated to be as large as the newest.
+        room_bytes = min(self.min_log_bytes, self._log.max_bytes / 8)
+        each_bytes = newest.size_bytes + self._log.bytes_since(newest.previous_regular_index) + 1
+        return max(count, min(int(room_bytes // each_bytes), len(times_ms) + 1, _KEPT_AT_STOP))

@@ -1,0 +1,151 @@
+"""Gathers the facts for `why_due` while a node serves, and takes the snapshots that are due.
+
+A snapshot that is due only because of a slow replay is an interim snapshot; see `newest.py`. But a
+shared log without a retention gets such a snapshot every five minutes at most, for the hosts that
+start without data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import nullcontext, suppress
+
+import attrs
+
+from dengine_sm._base.ticks import until_tick
+from dengine_sm._loader.capabilities import is_reproducible
+from dengine_sm.config import HistorySection
+from dengine_sm.errors import DEngineError, NotRunningError
+from dengine_sm.node._applier import Applier
+from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._snapshots.when_due import Handover, Reason, Serving, Stopping, why_due
+from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.storage._machine import damage_in
+
+_POLL_S = 0.5
+_RETRY_S = 30.0
+_PUBLISH_S = 300.0
+"""A slow replay publishes no snapshot sooner after another: etcd keeps each until it compacts."""
+
+logger = logging.getLogger("dengine_sm.snapshots")
+
+
+@attrs.define
+class SnapshotSchedule:
+    """Takes the snapshots that nobody has asked for, during one run of a node."""
+
+    _manager: MachineManager
+    _applier: Applier
+    _snapshotter: Snapshotter
+
+    def reason(self) -> Reason | None:
+        """Return why the serving node has to take a snapshot now; None if it need not."""
+        snapshotter, log = self._snapshotter, self._manager.log
+        newest, purger, space = snapshotter.newest, snapshotter.purger, snapshotter.purger.space
+        age_s = max_age_s = 0.0
+        if log.last_log_id.index > newest.index:  # an idle node looks at no file
+            max_age_s = purger.retention(purger.polled_history).max_age_s
+        if max_age_s:
+            with suppress(OSError):  # the directory of all snapshots changes with each new one
+                directory = (newest.before_interim or self._manager.snapshots).directory
+                age_s = time.time() - directory.stat().st_mtime
+        facts = Serving(
+            snapshot_index=newest.index,
+            snapshot_bytes=newest.size_bytes,
+            required_index=snapshotter.required_index,
+            is_shared=log.is_shared,
+            first_index=log.first_index,
+            log_bytes=log.bytes_since(newest.regular_index),
+            min_log_bytes=purger.min_log_bytes,
+            stored_bytes=space.stored_since(newest.regular_index) if space else 0,
+            max_bytes=log.max_bytes,
+            is_store_full=space is not None and space.needs_snapshot,
+            age_s=age_s,
+            max_age_s=max_age_s,
+            replay_s=snapshotter.replay_s,
+            cost_s=snapshotter.cost_s,
+        )
+        return why_due(facts)
+
+    async def run(self) -> None:
+        """Take a snapshot whenever one is due; after a failure the log is kept."""
+        manager, log, newest = self._manager, self._manager.log, self._snapshotter.newest
+        newest.is_overdue = not log.is_shared and self.reason() not in (None, Reason.SLOW_REPLAY)
+        await newest.forget_damaged()
+        pause_s, last = _POLL_S, log.last_log_id
+        while True:
+            await asyncio.sleep(pause_s)
+            earlier, last = last, log.last_log_id
+            pause_s = until_tick(_POLL_S * (2 if last == earlier else 1))
+            self._snapshotter.require_in_place()
+            if damage := damage_in(manager.machine):  # an idle node would not notice
+                self._applier.on_damage(damage)
+            if not log.is_shared:  # a shared log has a copy of the snapshot
+                newest.forget_deleted(is_thorough=False)
+            if manager.is_rebuilding or manager.snapshotting.locked():
+                continue
+            try:
+                if self.reason():
+                    await self._take_due()
+            except NotRunningError:
+                pass  # the node stops, or a rebuilt state has just taken the place of this one
+            except DEngineError as exc:
+                logger.warning("no snapshot was taken, the log is kept: %s", exc)
+                await asyncio.sleep(_RETRY_S)
+
+    async def _take_due(self) -> None:
+        """Take a periodic snapshot; unless replicas are compared, one host does so for all."""
+        snapshotter = self._snapshotter
+        is_compared = not self._manager.is_custom or is_reproducible(self._manager.target())
+        log = None if is_compared else snapshotter.turns.log
+        async with nullcontext() if log is None else snapshotter.turns.turn(log):
+            if log is not None:
+                with suppress(DEngineError):  # then this host takes its own snapshot
+                    await snapshotter.adopt_published()
+            # The snapshot that another host has taken meanwhile may have removed the reason.
+            if self._applier.is_stopping or (reason := self.reason()) is None:
+                return
+            if reason is Reason.SLOW_REPLAY:
+                if not await self._may_publish():
+                    await snapshotter.take_here(is_interim=True)
+                    return
+                await snapshotter.announce_extra()
+            await snapshotter.take(is_alone=log is not None)
+
+    async def _may_publish(self) -> bool:
+        """Tell whether a snapshot that only shortens the replay goes to the shared log."""
+        abilities = self._manager.abilities
+        # Published snapshots count for the retention, and frequent ones would displace the history.
+        if abilities.shared is None or self._snapshotter.purger.retention() != HistorySection():
+            return False
+        if abilities.cluster is not None:
+            return await abilities.cluster.published_age_s() >= _PUBLISH_S
+        return time.monotonic() - self._snapshotter.marked_s >= _PUBLISH_S
+
+    async def shorten_replay(self) -> None:
+        """Before a handover, take a snapshot if a replay is slower; the node still serves."""
+        snapshotter = self._snapshotter
+        async with self._manager.snapshotting:
+            pass  # a stop would cancel the snapshot that is under way
+        reason = why_due(Handover(snapshotter.replay_s, snapshotter.cost_s))
+        if reason and not self._applier.is_stopping:
+            try:
+                await snapshotter.take_here(is_interim=True)
+            except Exception as exc:  # also a bug of the machine, which must not prevent the stop
+                logger.warning("no snapshot was taken, the log is kept: %r", exc)
+
+    async def take_overdue(self) -> None:
+        """Before a stop, replace a deleted snapshot, or take a snapshot that was due at the start.
+
+        Without this, a program whose runs are all shorter than a poll would never take a snapshot.
+        """
+        manager, newest = self._manager, self._snapshotter.newest
+        if not manager.log.is_shared:
+            newest.forget_deleted(is_thorough=True)
+        if why_due(Stopping(newest.is_overdue, manager.is_rebuilding)):
+            async with manager.snapshotting:
+                pass  # the overdue snapshot may be under way
+            if newest.is_overdue and (machine := manager.machine):
+                await self._snapshotter.cover(machine.last_applied().index)
