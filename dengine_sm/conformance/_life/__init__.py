@@ -1,1 +1,4 @@
-"""The life of a real node on a plugin, beside an undisturbed twin."""
+"""Runs a real node through restarts, kills and restores, beside a reference replica (DET-1).
+
+The checks NODES and RESTORE also use `history.py`, to draw and shrink their histories.
+"""

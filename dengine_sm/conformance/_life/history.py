@@ -15,7 +15,10 @@ from dengine_sm.storage._model import MismatchError
 
 @attrs.frozen
 class Step:
-    """One event of a history. It must be valid after any steps, since shrinking removes some."""
+    """One named event of a history, with the seed for its random choices.
+
+    A step must be valid after any other steps, because shrinking removes some of them.
+    """
 
     name: str
     seed: int = 0
@@ -26,20 +29,24 @@ class Step:
 
 
 Note = Callable[[str], None]
-"""Adds a line to the history of a finding; called before the action that it describes."""
+"""A function that adds a line to the history of a finding. It is called before the action that the
+line describes.
+"""
 Live = Callable[[Sequence[Step], Note], None]
-"""Runs a history from an empty state and cleans up. Any exception is a failure of the plugin."""
+"""A function that runs a history from an empty state, and cleans up. Any exception from it is a
+failure of the plugin.
+"""
 
 
 def draw_history(rng: Random, counts: Mapping[str, int]) -> list[Step]:
-    """Return steps in random order. Each occurs as often as given, so no seed leaves one out."""
+    """Return steps in random order, with each name as often as `counts` says, whatever the seed."""
     names = [name for name, count in counts.items() for _ in range(count)]
     rng.shuffle(names)
     return [Step(name, rng.getrandbits(32)) for name in names]
 
 
 def shortest_failure(live: Live, history: Sequence[Step], budget_s: float) -> list[Finding]:
-    """Run a history; if it fails, return one finding with as few steps as still fail alike.
+    """Run a history; if it fails, shrink it, and return a list with the shortest finding.
 
     The budget limits only the shrinking, so the verdict does not depend on the host's speed.
     """
@@ -53,7 +60,7 @@ def shortest_failure(live: Live, history: Sequence[Step], budget_s: float) -> li
     size = len(steps)
     while size > 1:
         size = (size + 1) // 2
-        # From the end, because the steps after the failure are the easiest to remove.
+        # Start at the end, because the steps after the failure are the easiest to remove.
         for at in reversed(range(0, len(steps), size)):
             if time.monotonic() >= end_s:
                 return [finding]

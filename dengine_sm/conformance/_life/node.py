@@ -40,10 +40,12 @@ _FAULTS = ("does not open", "trying an older snapshot", "the state was not close
 
 @attrs.frozen
 class Action:
-    """A call of a method of `Host`."""
+    """A call of a method of `Host`, which the kit sends to the process that runs the node."""
 
     words: str
-    """Describes it in a history; empty if the previous line covers it."""
+    """The description of the action in a finding's history; empty if the previous line covers the
+    action.
+    """
     method: Callable[..., Awaitable[None]]
     args: tuple[Any, ...] = ()
 
@@ -53,7 +55,7 @@ class Action:
 
 @attrs.define
 class Report:
-    """What happened during an action."""
+    """What the node's process reports to the kit after one `Action`."""
 
     chunks: list[EntryBlock] = attrs.field(factory=list)
     """The new entries of the log, including the node's own."""
@@ -64,11 +66,14 @@ class Report:
     """The id of the state that was read or backed up."""
     state: dict[str, Any] = attrs.field(factory=dict)
     snapshot: tuple[SnapshotMetadata, Path] | None = None
-    """A snapshot of that state."""
+    """The metadata and directory of a snapshot at `last_applied`, if the action took one."""
 
 
 def source_of(subject: Subject) -> MachineSource:
-    """Return the subject as a node takes it. The loader's trial would repeat other checks."""
+    """Return the machine under test as a `MachineSource`, from which a node constructs it.
+
+    The loader's trial run is left out, because it would repeat other checks.
+    """
     source = MachineSource("under test", subject.create, subject.survives)
     return attrs.evolve(source, destroys=destroy_method(source.sample()) is not None)
 
@@ -76,7 +81,11 @@ def source_of(subject: Subject) -> MachineSource:
 def perform(
     subject: Subject, root: str, known: int, times: tuple[int, int], actions: Sequence[Action]
 ) -> Iterator[Report]:
-    """Yield a report for each action; earlier reports ended at index `known` and at `times`."""
+    """Perform actions on a node in a forked process, and yield a report for each.
+
+    `known` is the log index of the last entry that earlier processes have reported, and `times` are
+    that entry's `time_ms` and `elapsed_ms`.
+    """
     host, loop = Host(subject, Path(root), known, times), asyncio.new_event_loop()
     logging.getLogger("dengine_sm").addHandler(_Warnings(host))
     for action in actions:
@@ -108,19 +117,22 @@ class Host:
         self.report = Report()
 
     async def report_on(self, action: Action) -> Report:
-        """Perform an action, and add the entries that the twin does not have yet."""
+        """Perform an action, and return its report with the log entries not yet reported."""
         report = self.report = Report()
         try:
             await action(self)
         except Exception:
-            if report.faults:  # they name the cause
+            if report.faults:  # the node's warnings name the cause better than the exception
                 return report
-            if self.is_running and self._core.failure:  # callers only hear that the node stopped
+            # The action's error only says that the node has stopped; `wait_stopped` raises the
+            # cause.
+            if self.is_running and self._core.failure:
                 await self._node.wait_stopped()
             raise
         end = (report.last_applied or self._core.applier.applied).index if self.is_running else 0
         if self._known < end:
-            # From the log, since a killed node has applied entries that it never reported.
+            # The entries are read from the log, because a killed node has applied entries that it
+            # never reported.
             async with aclosing(self._core.log.follow(self._known + 1)) as items:
                 while self._known < end:
                     if isinstance(item := await anext(items), Committed):
@@ -140,7 +152,7 @@ class Host:
         config = NodeConfig(
             node=NodeSection(data_dir=self._home), snapshot=SnapshotSection(min_log_bytes=1 << 40)
         )
-        log = FileLog(self._home / "log", FileLogOptions())  # finding it by name takes longer
+        log = FileLog(self._home / "log", FileLogOptions())  # faster than finding the plugin
         self._node = Node(self._source, log, config, self._clock)
         self._core = core_of(self._node)
         await self._node.start()
@@ -159,7 +171,7 @@ class Host:
         await self.start()
 
     async def wait(self, duration_ms: int) -> None:
-        """Move the clock."""
+        """Advance the node's manual clock."""
         self._clock.advance(duration_ms / 1000)
 
     async def propose(self, *chunks: Sequence[bytes]) -> None:
@@ -170,7 +182,7 @@ class Host:
             self.report.results += results
 
     async def prepare(self, commands: list[bytes]) -> None:
-        """Announce entries that are never committed, as when the log's disk is full."""
+        """Let the machine prepare entries that are never committed, as on a full log disk."""
         async with self._core.manager.applying:
             last, times = self._core.manager.applied, [self._core.clock.stamp()] * len(commands)
             self._core.manager.prepare(EntryBlock(last.index + 1, last.term or 1, times, commands))
@@ -187,7 +199,10 @@ class Host:
                     raise answer
 
     async def look(self, reads: Reads, takes_snapshot: bool) -> None:
-        """Report the state between two chunks."""
+        """Put the answers of all reads into the report, and a snapshot if `takes_snapshot`.
+
+        No chunk is applied meanwhile.
+        """
         async with self._core.manager.applying:
             driver = self._subject.drive(self._core.running().machine)
             self.report.last_applied = driver.last_applied()
@@ -218,7 +233,10 @@ class Host:
         is_full = False
 
     async def defragment(self) -> None:
-        """Replace the state by one from a new snapshot, while both machines run."""
+        """Defragment the node: a second machine installs a new snapshot, and replaces the first.
+
+        Both machines run at the same time meanwhile.
+        """
         await self._node.defragment()
 
     async def together(self, *actions: Action) -> None:
@@ -252,7 +270,10 @@ class Host:
         os._exit(0)
 
     async def back_up(self) -> None:
-        """Write a backup. Any later entry is lost, so the report ends with the backup."""
+        """Write a backup file, and report only the entries up to its snapshot.
+
+        The restore that follows loses any later entry, so the reference replica must not get it.
+        """
         with self._archive.open("wb") as file:
             async for piece in self._node.backup():
                 file.write(piece)
@@ -264,7 +285,8 @@ class Host:
         self._source.discard_tree(self._move_out())
         with self._archive.open("rb") as file:
             last = restore(file, self._home).last_included
-        # As after a restore into a shared log, whose term is the second in which it was created.
+        # The term is a Unix time, as after a restore into a shared log, whose term is the second in
+        # which that log was created.
         term = max(last.term + 1, self._times[0] // 1000)
         create_segment(self._home / "log", term, last, (0, 0))
 

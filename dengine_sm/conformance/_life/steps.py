@@ -1,4 +1,4 @@
-"""The steps of a node's life, and the actions that each of them stands for."""
+"""The histories for the check DET-1, and the actions on a real node that each step stands for."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
 
 
 class Script:
-    """Turns one history into actions. Each step is the method of its name."""
+    """Turns the steps of one history into actions on a node, each by the method of its name."""
 
     def __init__(self, trial: Trial) -> None:
         self._trial = trial
@@ -73,17 +73,20 @@ class Script:
         self._keys = dict.fromkeys(ODD_KEYS[:4])
         """The keys under which `get` may find what the commands so far have stored."""
         self._queries: list[bytes] = []
-        """Queries for the items that were added, which those of the workload do not name."""
+        """Extra queries for the items that the steps have added, which the workload's queries do
+        not name.
+        """
         fields = (field for one in trial.workload.queries for field in fields_of(one))
         self._query_fields = [field for field in fields if field.form != "raw"]
         self._items = trial.effort(1100, 2600 if trial.is_key_value else 12_000, 70_000)
 
     def actions(self, history: Sequence[Step]) -> Iterator[Action]:
-        """Yield the actions of all steps, and looks at the state."""
+        """Yield the actions of all steps, with actions between them that read the state."""
         yield START
         for step in history:
             yield from getattr(self, step.name)(step)
-            # Not always: a read may fill a cache that the next command wrongly relies on.
+            # The state is not read after every event. A read may fill a cache, and so hide that the
+            # next command wrongly relies on that cache.
             if step.name in _EVENTS and step.seed % 3:
                 yield self._look()
         yield self._look(takes_snapshot=not self._trial.is_only_an_engine)
@@ -99,7 +102,7 @@ class Script:
             self._queries += [field.holding(name) for field in self._query_fields[:12]]
 
     def _propose(self, commands: Sequence[bytes], size: int, words: str = "") -> Action:
-        if not self._trial.is_key_value:  # its scans show everything
+        if not self._trial.is_key_value:  # the scans of a key-value machine show all keys anyway
             some = commands[:: -(1 + len(commands) // _MOST_KEYS)]
             self._keys |= {key: None for key in keys_in(some) if len(key) < _MOST_KEY_BYTES}
         if not words:
@@ -122,7 +125,7 @@ class Script:
         return Action("clients read, scan and query", Host.read, (keys, queries))
 
     def _busy(self, rng: Random, action: Action) -> Action:
-        """Return an action, half of the time with concurrent commands."""
+        """Return `action` unchanged, or, half of the time, combined with concurrent commands."""
         if rng.random() < 0.5:
             return action
         other = self._commands(rng)
@@ -135,7 +138,10 @@ class Script:
         yield self._propose(step.rng().choices(self._trial.commands, k=80), 20)
 
     def generations(self, step: Step) -> Iterator[Action]:
-        """Repeat each event until a counter in the name of a file has two digits."""
+        """Take 11 snapshots, and restart a durable machine 11 times, with commands between.
+
+        A counter in the name of a file then has two digits, which shows a wrong sort order.
+        """
         rng = step.rng()
         for event in (_SNAPSHOT, _RESTART) if self._trial.subject.is_durable else (_SNAPSHOT,):
             words = f"11 times, after 3 commands each, {event.words}"
@@ -256,7 +262,10 @@ class Script:
             yield self._propose(shorter, 500, "shorter values for some of these keys")
 
     def long_text(self, step: Step) -> Iterator[Action]:
-        """Fill a field of the example that the step's seed numbers."""
+        """Commit an example command with the longest text that its field accepts.
+
+        The step's seed is the position of the example in `self._examples`.
+        """
         example = self._examples[step.seed]
         size = _longest_text(self._trial, example)
         words = f"{self._trial.describe(example.command)} with {size:,} characters"
@@ -269,7 +278,7 @@ def _examples(trial: Trial) -> Sequence[Example]:
 
 
 def _names(growth: Growth, number: int) -> list[str]:
-    """Return the texts that tell an item from the next one."""
+    """Return the names of item `number`: the texts in its command that the next item's lacks."""
     own, other = (keys_in([growth.command(one, "")]) for one in (number, number + 1))
     return [key.decode(errors="ignore") for key in own if key not in other]
 
@@ -279,7 +288,8 @@ def _longest_text(trial: Trial, example: Example) -> int:
     longest = 0
     for size in _SIZES if _is_text(example) else ():
         chunks = at_once([*example.earlier, example.field.holding("a" * size)])
-        with Case(trial, trial.with_settings(chunks)) as case:  # the node will meet any error too
+        # An exception is ignored here, because the node will get it too, and report it.
+        with Case(trial, trial.with_settings(chunks)) as case:
             if not case.open().apply_all(case.chunks)[-1].succeeded:
                 break
         longest = size

@@ -1,4 +1,4 @@
-"""The general check of a state machine: whatever happens to a node, it agrees with its twin."""
+"""The check DET-1: whatever happens to a real node, it agrees with a reference replica."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
 
 
 def live_beside_a_twin(trial: Trial) -> None:
-    """Run histories up to the first that fails, and keep its shortest form."""
+    """Run histories on a real node beside reference replicas, until one fails; shrink that one."""
     for history in histories(trial):
         for one in shortest_failure(partial(_live, trial), history, 3 * trial.shrinking_s):
             is_of_snapshot = one.observed.startswith(SnapshotError.__name__)
@@ -63,7 +63,7 @@ def _by_process(actions: Sequence[Action]) -> Iterator[Sequence[Action]]:
 
 
 def _open_twins(trial: Trial) -> Iterator[Driver]:
-    if trial.is_only_an_engine:  # a twin on the same engine could repeat its mistakes
+    if trial.is_only_an_engine:  # a reference on the same engine could repeat its mistakes
         twin = trial.subject.drive(KeyValueStateMachine(trial.directory(), MemoryEngine(Path())))
         twin.start()
         yield twin
@@ -73,7 +73,7 @@ def _open_twins(trial: Trial) -> Iterator[Driver]:
 
 @attrs.define
 class _Twins:
-    """Machines that get the node's entries and nothing else.
+    """The reference replicas (twins), which apply the node's log entries and are never disturbed.
 
     Comparing states takes reads, which may change a faulty machine. So the first twin is read
     along the history, and the second only at its end, where the report has a snapshot.
@@ -110,7 +110,7 @@ class _Twins:
         with closing(self.trial.subject.open(self.trial.state_directory())) as other:
             other.install(*report.snapshot)
             _expect_same("the node's snapshot in another process", due, other.state(reads))
-        if is_reproducible(twin.machine):  # this shows the parts of a state that no read does
+        if is_reproducible(twin.machine):  # the checksum covers state that no read shows
             both = twin.snapshot(self.trial.directory() / "snapshot"), report.snapshot[0]
             _expect_same("the node's snapshot", *({"checksum": one.checksum.hex()} for one in both))
 
