@@ -1,1 +1,1 @@
-"""From annotations to types, and their CBOR and JSON forms."""
+"""Turns annotations into types, which check values and encode them as CBOR's data."""

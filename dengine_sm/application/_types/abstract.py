@@ -17,7 +17,7 @@ CONCRETE: dict[Any, type] = {
 _SPELLINGS = frozen_dates.SPELLINGS | {
     spelling: concrete.__name__
     for cls, concrete in CONCRETE.items()
-    # `typing.Set` is the built-in class.
+    # In `typing`, the abstract set is `AbstractSet`; `typing.Set` is the built-in class.
     for spelling in (
         f"collections.abc.{cls.__name__}",
         f"typing.{'AbstractSet' if cls is abc.Set else cls.__name__}",
@@ -26,7 +26,7 @@ _SPELLINGS = frozen_dates.SPELLINGS | {
 
 
 def concrete_origin(hint: Any) -> Any:
-    """Return `get_origin`, with a built-in class in place of an abstract collection."""
+    """Return a hint's origin class, but `list` for `Sequence`, `dict` for `Mapping`, and so on."""
     origin = get_origin(hint)
     return CONCRETE.get(origin, origin)
 
@@ -37,17 +37,17 @@ def concrete_repr(hint: Any) -> str:
 
 
 def is_allowed(cls: type, abstract: type) -> bool:
-    """Tell whether the values of a class stand for an abstract collection.
+    """Tell whether instances of `cls` are accepted where `abstract` is the annotation.
 
-    Text is almost never meant as its characters. An iterator would be empty when a call is encoded
-    again for a retry.
+    A `str` is refused, because text is almost never meant as a collection of characters. An
+    iterator is refused, because it would be empty when a call is encoded again for a retry.
     """
     is_read_once = issubclass(cls, abc.Iterator) and not issubclass(cls, abc.Sized)
     return issubclass(cls, abstract) and not issubclass(cls, str) and not is_read_once
 
 
 def abstract_checker(abstract: type) -> Callable[[Any], Any]:
-    """Return a function that passes the values of an abstract collection."""
+    """Return a function that returns a value if it fits `abstract`, or else raises TypeError."""
     concrete = CONCRETE[abstract]
 
     def check(value: Any) -> Any:

@@ -1,4 +1,7 @@
-"""What all types have in common. Each walk over a type's parts ends, also if they form a cycle."""
+"""The base class `Type`, and the helpers that its subclasses share.
+
+The parts of a recursive type form a cycle, so each walk over parts remembers where it has been.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ from dengine_sm.application._types.shapes import (
 )
 
 MAX_NESTING = 100
-"""Levels of a JSON document, or of the encoded form of a value of a recursive type."""
+"""The most levels of nesting in a JSON document, or in an encoded value of a recursive type."""
 TOO_DEEP = f"expected at most {MAX_NESTING} levels of nesting, and no value that contains itself"
 
 Graph: TypeAlias = "dict[Type, Shape]"
@@ -39,19 +42,25 @@ Codecs: TypeAlias = "dict[tuple[Type, Shape], Codec]"
 
 @attrs.frozen
 class Contents:
-    """Notices that a flat value has not changed, without encoding it."""
+    """Functions that notice whether a value was changed in place, without encoding the value.
+
+    They work for a flat value, which is one whose parts cannot change in place themselves.
+    """
 
     take: Convert
-    """Lists the objects in a value, or returns None if that would not show every change."""
+    """Lists the objects in a value, or returns None if such a list would not show every change."""
     are_same: Callable[[Any, Any], bool]
     """Tells whether a value still has the very objects that `take` has listed."""
     field_count: int = 0
-    """How many of the first objects are the fields of a record, each of which is stored."""
+    """How many of the first objects that `take` lists are the stored fields of a record."""
     rebuild: Convert | None = None
-    """Makes a new value of what `take` has listed for one that was just decoded."""
+    """Builds a new value from the objects that `take` has listed for a freshly decoded value."""
 
     def differ(self, value: Any, before: tuple[Any, ...]) -> bool:
-        """Tell whether a field has changed in a way that every encoding shows; False if unsure."""
+        """Tell whether a record has certainly changed since `take` returned `before`.
+
+        Only a change that alters the encoded form counts. If that is unsure, the result is False.
+        """
         now = self.take(value) if self.field_count else None
         for new, old in zip(now[: self.field_count] if now else (), before, strict=False):
             if new is old:
@@ -62,7 +71,7 @@ class Contents:
 
     @classmethod
     def listed_by(cls, take: Convert) -> Contents:
-        """Return those of a function that can list the objects in any value."""
+        """Return the `Contents` for a `take` function that can list the objects in any value."""
 
         def are_same(value: Any, before: tuple[Any, ...]) -> bool:
             # Compare by identity, because 1, True and 1.0 are equal and have different rows.
@@ -80,7 +89,7 @@ class Change:
     """One thing that a deploy does."""
 
     kind: str
-    """`add`, `widen`, `drop`, `version`, `convert`, `schedule` or `retention`.
+    """The kind of change: `add`, `widen`, `drop`, `version`, `convert`, `schedule` or `retention`.
 
     For an index, it is `build` or `remove`.
     """
@@ -93,49 +102,61 @@ class Change:
 
 @attrs.define
 class Merge:
-    """One comparison of types with stored shapes."""
+    """The settings and the findings of one comparison of the code's types with stored shapes."""
 
     is_pending: bool = False
-    """The stored shapes stay in force. The result serves only this program. It marks what the types
-    add, so that writing it fails, and what they lack, so that it is kept."""
+    """Whether the stored shapes stay in force, so that the merged shapes serve only this program.
+    The merged shapes then mark what the types add, so that writing it fails, and what the types
+    lack, so that its data is kept.
+    """
     is_key: bool = False
     may_drop: bool = True
-    """False if the types have dropped their fields before, and newer code has added them again."""
+    """Whether the fields that the classes declare as dropped may be deleted. This is False if they
+    were dropped before, and newer code has added them again.
+    """
     omitted: Omitted = ()
-    """The fields to mark as unknown although the types have them, because a caller does not."""
+    """The fields that an older caller does not know. The merge marks them as unknown, although the
+    types have them.
+    """
     problems: list[str] = attrs.field(factory=list)
     unknown: list[str] = attrs.field(factory=list)
-    """What is stored and the types lack. That is no problem for code that was in force before."""
+    """With `is_pending`, a message for each stored field or member that the types lack. That is no
+    problem for older code that was deployed before.
+    """
     changes: list[Change] = attrs.field(factory=list)
     code_warnings: list[tuple[WarningKind, str]] = attrs.field(factory=list)
-    """About what the types add, each with its place."""
+    """The warnings about the fields that the types add, each with the path of its field."""
     orders: dict[tuple[str, ...], Sequence[str]] = attrs.field(factory=dict)
-    """For the stored order of each named tuple's fields, the order in the class."""
+    """Maps the field names of each named tuple in their stored order to their order in the class.
+    """
     enums: dict[type, str] = attrs.field(factory=dict)
     """The stored name of each enum, which may have been renamed."""
     done: dict[tuple[Type, Shape], Shape] = attrs.field(factory=dict)
-    """The results by type and stored shape, within one call of `Type.merged`."""
+    """The merged shape for each pair of type and stored shape, within one call of `Type.merged`."""
 
     def lacks(self, text: str) -> None:
-        """Note something that is stored, and that the types lack."""
+        """Report a stored field or member that the types lack.
+
+        It is a problem unless the merge is pending, in which case it is listed in `unknown`.
+        """
         (self.unknown if self.is_pending else self.problems).append(text)
 
 
 class Type:
-    """What an annotation allows."""
+    """The values that an annotation allows, with the means to check, encode and describe them."""
 
     kind = ""
     parts: Sequence[Type] = ()
-    # Of the type itself, whatever its parts are.
+    # These three flags describe the type itself, without regard to its parts.
     _is_mutable = False
     _is_exact = True
     _has_own_eq = False
 
     def __init__(self, name: str, *classes: type) -> None:
         self.name = name
-        """Its tag in a union."""
+        """The name of the type, which tags its values when it is a member of a union."""
         self.classes = frozenset(classes)
-        """The exact classes of its values."""
+        """The exact classes of the type's values."""
 
     def also_takes(self, cls: type) -> bool:
         """Tell whether the values of another class fit too, because the annotation is abstract."""
@@ -152,12 +173,12 @@ class Type:
 
     @cached_property
     def is_exact(self) -> bool:
-        """Whether a value is immutable, and as good as its decoded copy."""
+        """Whether a value is immutable, and decoding gives back a value that behaves the same."""
         return not self.is_mutable and all(one._is_exact for one in self.reachable())
 
     @cached_property
     def has_own_eq(self) -> bool:
-        """Whether `Codec.identify` cannot tell which values are equal."""
+        """Whether the type or a part has its own `__eq__`, which `Codec.identify` cannot follow."""
         return any(one._has_own_eq for one in self.reachable())
 
     @cached_property
@@ -167,15 +188,19 @@ class Type:
 
     @cached_property
     def contents(self) -> Contents | None:
-        """What notices a change in place; None if only encoding the value can."""
+        """The functions that notice a change in place; None if only encoding a value shows it."""
         inner = [one for part in self.parts for one in part.reachable()]
-        # A frozen record is not flat either: its methods may use `object.__setattr__`.
+        # A value with a frozen record in it is not flat either, because the record's methods may
+        # change it with `object.__setattr__`.
         is_flat = not any(one._is_mutable or one.kind == "record" for one in inner)
         return self._contents() if is_flat else None
 
     @cached_property
     def copier(self) -> Convert:
-        """What encoding and then decoding does, in one step; its TypeError may have other words."""
+        """A function that copies a value as encoding and then decoding it would, in one step.
+
+        It raises TypeError for the same values as the codec, but the message may differ.
+        """
         codec = self.codec_for(self.graph({}))
 
         def round_trip(value: Any) -> Any:
@@ -188,31 +213,34 @@ class Type:
         return serialize_shape(self.graph({}))
 
     def codec(self, stored: StoredShape) -> Codec:
-        """Return the codec for the type's own shape, or for one that `merged` returned."""
+        """Return the codec for a stored shape, which comes from `shape` or from `merged`."""
         return self.codec_for(parse_shape(stored))
 
     def codec_for(self, shape: Shape) -> Codec:
-        """Do what `codec` does, given the nodes of the shape."""
+        """Return the codec for a shape that is given as nodes, and not in its stored form."""
         codec = self.graph_codec(shape, {})
         return _limited(codec) if cycles_in(shape) else codec
 
     def merged(self, stored: StoredShape, place: str, merge: Merge) -> StoredShape:
-        """Return a shape for both stored and new values, or add to the merge's problems."""
+        """Return a shape that describes both the stored values and new values of this type.
+
+        If the type does not fit the stored shape, the reason is added to `merge.problems`.
+        """
         merge = attrs.evolve(merge, done={})
         return serialize_shape(self.merged_graph(parse_shape(stored), place, merge))
 
     def graph(self, seen: Graph) -> Shape:
-        """Return the type's shape as nodes; `seen` has those of the types visited so far."""
+        """Return the type's shape as nodes; `seen` has the nodes of the types visited so far."""
         if self not in seen:
             seen[self] = shape = Shape.placeholder()
             shape.become(self._described(seen))
         return seen[self]
 
     def graph_codec(self, shape: Shape, made: Codecs) -> Codec:
-        """Return the codec for a node; `made` has those of the nodes visited so far."""
+        """Return the codec for a node; `made` has the codecs of the nodes visited so far."""
         key = self, shape
         if key not in made:
-            made[key] = Codec(  # for the parts that lead back here
+            made[key] = Codec(  # a placeholder for parts that refer back to this type
                 lambda value: made[key].encode(value),
                 lambda data: made[key].decode(data),
                 lambda value: made[key].identify(value),
@@ -229,7 +257,7 @@ class Type:
         return made[key]
 
     def merged_graph(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        """Do what `merged` does, on nodes."""
+        """Return a shape for both stored and new values, as `merged` does, but on parsed nodes."""
         key = self, stored
         if key not in merge.done:
             merge.done[key] = shape = Shape.placeholder()
@@ -246,7 +274,7 @@ class Type:
         return ScalarShape(self.kind, self.name)
 
     def _codec(self, shape: Any, made: Codecs) -> Codec:
-        """Return the codec, given a node of the class that `_described` returns."""
+        """Make this type's codec for `shape`, a node of the class that `_described` returns."""
         raise NotImplementedError
 
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
@@ -274,7 +302,7 @@ class Type:
         return f"{place}: is stored as {old}, not {new}"
 
     def _extended(self, stored: Any, place: str, merge: Merge) -> Shape:
-        """Merge with a stored node of the same kind."""
+        """Return the merged shape of this type and a stored node of the same kind."""
         shape: Shape = stored
         return shape
 
@@ -283,12 +311,16 @@ class Type:
 
 
 def dict_contents(items: dict[Any, Any]) -> tuple[Any, ...]:
-    """Return the keys and the values."""
+    """Return the keys of a dict, followed by its values."""
     return (*items, *items.values())
 
 
 def added(stored: Any, present: Any, what: str, place: str, merge: Merge) -> list[str]:
-    """Note the names that are gone or new; return the new ones if the merge is pending."""
+    """Compare the stored names of fields or members with the present ones, for a merge.
+
+    Names that are gone and names that are new are noted in `merge`. The result has the new names if
+    the merge is pending, because they cannot be written yet; otherwise it is empty.
+    """
     for name in sorted({*stored} - {*present}):
         merge.lacks(f"{place}: the stored {what} {name} is missing")
     new = sorted({*present} - {*stored})
@@ -306,7 +338,10 @@ def check_nesting(data: Any, levels: int = MAX_NESTING) -> None:
 
 
 def _limited(codec: Codec) -> Codec:
-    """Refuse what could be written, but would exhaust the stack or CBOR's limit when read."""
+    """Wrap the codec of a recursive type, so that it refuses values that are nested too deeply.
+
+    Such a value could be written, but reading it would exhaust the stack or CBOR's limit.
+    """
 
     def encode(value: Any) -> Any:
         try:

@@ -18,12 +18,12 @@ from dengine_sm.application._types.values import call_codec
 
 @MappingView.register
 class Selected(list[Any]):
-    """A copy of the keys or values of a selection, which stands for a list, tuple or set."""
+    """A copy of a selection's keys or values, which `coerced` accepts as a list, tuple or set."""
 
 
 @ItemsView.register
 class SelectedPairs(Selected):
-    """A copy of the rows of a selection, which also stands for a dict."""
+    """A copy of a selection's rows, which `coerced` accepts as a list, tuple, set or dict."""
 
 
 _BASE_VALUE: dict[type, Callable[[Any], Any]] = {
@@ -41,7 +41,10 @@ _STANDS_FOR: dict[type, tuple[type, ...]] = {
 
 
 def coerced(type_: Type, value: Any) -> Any:
-    """Return a value with a `dict` for each `Counter`, and so on; other mismatches stay."""
+    """Convert a value to the exact classes of a type, such as a `Counter` to a `dict`.
+
+    A part that cannot be converted without loss stays as it is, for the codec to refuse.
+    """
     if isinstance(type_, Scalar):
         return _scalar(type_.cls, value)
     if isinstance(type_, Collection):
@@ -69,7 +72,7 @@ def _base_value(value: Any) -> Any:
 
 
 def _scalar(cls: type, value: Any) -> Any:
-    """Also convert the `0` that `sum` returns for no items."""
+    """Convert a value to the scalar class `cls`, also the `0` that `sum` returns for no items."""
     if type(value) is int and (cls is Decimal or (cls is timedelta and value == 0)):
         return cls(value)
     return _base_value(value)
@@ -88,10 +91,13 @@ def _collection(type_: Collection, value: Any) -> Any:
 
 
 def _structure(type_: Structure, value: Any) -> Any:
-    """Convert the fields. An instance of a subclass stays, because it may have more of them."""
+    """Convert the fields of a record, named tuple or typed dict to their exact classes.
+
+    An instance of a subclass is returned unchanged, because it may have more fields.
+    """
     with suppress(TypeError):
         call_codec(type_).encode(value)
-        return value  # a copy would not have the newer fields of a stored record
+        return value  # a copy would lose the stored fields that only newer code knows
     fields = type_.fields
     if isinstance(type_, TypedKeys) and isinstance(value, Mapping):
         return {key: coerced(fields[key], value[key]) if key in fields else None for key in value}

@@ -1,9 +1,13 @@
-"""Judges the records that a command has built, while the stored ones have newer fields.
+"""Detects when old code copies a record, and so loses the values of its newer fields.
+
+A *newer field* is a stored field that the running code, or its caller, does not know. A *newer
+value* is a value of such a field other than its default. A *built* record is one that the command
+has constructed or received, and not read from the state.
 
 A built record gets the newer fields of the record that it overwrites, or their defaults. That is
-wrong if it is a copy, which Python does not record. So the command fails where a copy is proven
-and a value is lost, and raises a warning where a record may be a copy. After a removal, any built
-record may be one.
+wrong if the built record is a copy of another, but Python does not record copies. So the command
+fails where a copy is proven and a value is lost, and gets a warning where a record may be a copy.
+After the command has removed a record, any built record may be a copy of it.
 
 In old code, a copy such as `replace(user)` does not get the fields that newer code has added. The
 command fails if it removes the original while the copy keeps one of its strings or large numbers,
@@ -12,9 +16,9 @@ counts as its copy. In a list, a constructed record overwrites only an equal one
 that has the newer field fails, also by assigning the container.
 
 For an older caller, the node runs the command to find the overwritten record, rolls back, and runs
-it again with the stored value. If the argument overwrites nothing, resetting a stored value to the
-default fails. Timers and tasks whose arguments are missing the field count as older callers, and so
-does a task's thread that runs in its context, as with `asyncio.to_thread`.
+the command again with the stored value. If the argument overwrites nothing, resetting a stored
+value to the default fails. Timers and tasks whose arguments are missing the field count as older
+callers, and so does a task's thread that runs in its context, as with `asyncio.to_thread`.
 """
 
 from __future__ import annotations
@@ -28,15 +32,21 @@ from dengine_sm.application._code_warnings import WarningKind, user_line
 from dengine_sm.application._types.shapes import ChoiceShape, RecordShape, Shape
 
 Value: TypeAlias = tuple[str, str, bytes]
-"""Class, name and data of a newer field that does not have its default."""
+"""A value other than the default in a field that only newer code knows. It consists of the record's
+class name, the field's name, and the encoded value.
+"""
 Values: TypeAlias = frozenset[Value]
 Trace: TypeAlias = tuple[str, str, Any]
-"""Class, field, and a value there that a copy has in common with its original."""
+"""Evidence that a record may be a copy: a class name, a field, and a value that a copy shares with
+its original. The value is the `id` of an object, or a `repr`. Without a field, it is the `repr` of
+all known fields.
+"""
 
 _CACHED_NUMBERS = frozenset(range(-5, 1025))
-"""CPython 3.15 has only one object for each of these integers, and for each single character.
+"""The integers for which CPython 3.15 has only one object, so that sharing one proves no copy.
 
-Earlier versions stop at 256, but use the same range, so that all nodes refuse the same commands.
+The same holds for single characters. Earlier versions of CPython stop at 256, but this range is
+used on them too, so that all nodes refuse the same commands.
 """
 
 
@@ -45,13 +55,13 @@ class NewerDataError(TypeError):
 
 
 def lost(cls: str, key: str, reason: str) -> NewerDataError:
-    """Return the error for a command that would lose the value of a newer field."""
+    """Return the error for a command that would lose a value in a field that it does not know."""
     text = f"this code or its caller lacks the field {cls}.{key}, and would lose its value"
     return NewerDataError(f"{text}: the command {reason}")
 
 
 def newer_values(shape: RecordShape, data: dict[str, Any]) -> Values:
-    """Return the unknown fields of a record that do not have their defaults."""
+    """Return a record's values in the fields that only newer code knows, except the defaults."""
     return frozenset(
         (shape.name, key, encode(data[key]))
         for key in shape.unknown
@@ -60,7 +70,7 @@ def newer_values(shape: RecordShape, data: dict[str, Any]) -> Values:
 
 
 def known_in(shape: Shape, data: Any) -> Any:
-    """Return the known parts of some data, for comparing it without its unknown fields."""
+    """Return encoded data without the fields that only newer code knows, for a comparison."""
     unknown = shape.unknown if isinstance(shape, RecordShape) else ()
     parts = [
         (at, known_in(one, inner)) for at, one, inner in shape.children(data) if at not in unknown
@@ -71,23 +81,29 @@ def known_in(shape: Shape, data: Any) -> Any:
 
 
 def content_of(shape: RecordShape, data: Any) -> Trace:
-    """Return what the records have in common whose known fields are all equal."""
+    """Return a `Trace` that is equal for all records of a class whose known fields are equal."""
     return shape.name, "", repr(known_in(shape, data))
 
 
 def only_equal(content: Trace) -> Trace:
-    """Mark the content of an argument that equals a record, but has none of its objects."""
+    """Mark a result of `content_of` as weak evidence of a copy.
+
+    This is for an argument that equals a record, but shares no object with that record.
+    """
     return content[0], "=", content[2]
 
 
 def exact_traces(shape: RecordShape, data: Any) -> list[Trace]:
-    """Return those traces of a record that an unrelated one is unlikely to have."""
+    """Return the evidence by which a copy of a record can be told from an unrelated record.
+
+    That is the `id` of each of its strings and large numbers, and last its whole content.
+    """
     ids = [(shape.name, *one) for one in _scalars(shape, data) if type(one[1]) is int]
     return [*ids, content_of(shape, data)]
 
 
 def _fields(shape: RecordShape, data: Any) -> Iterator[Trace]:
-    """Yield the values of the known fields that tell records apart."""
+    """Yield a `Trace` for each known field whose value can tell this record from others."""
     for key, part, inner in shape.children(data):
         if key not in shape.unknown and any(_scalars(part, inner)):
             yield shape.name, key or "", repr(known_in(part, inner))
@@ -105,9 +121,10 @@ def _values_in(shape: Shape, data: Any) -> Counter[Value]:
 
 
 def _scalars(shape: Shape, data: Any, field: str = "") -> Iterator[tuple[str, int | str]]:
-    """Yield the scalars that tell records apart, each with its field: an id, or else the value.
+    """Yield the scalars that can tell a record from others, each with the name of its field.
 
-    Each read makes new objects for strings and large numbers, and even a deep copy shares these.
+    A string or a large number is yielded as its `id`: each read makes new objects for these, and
+    even a deep copy shares them with its original. Another scalar is yielded as its `repr`.
     """
     is_long = isinstance(data, str | bytes) and len(data) > 1
     is_large = isinstance(data, int | float) and data not in _CACHED_NUMBERS
@@ -123,7 +140,10 @@ def _scalars(shape: Shape, data: Any, field: str = "") -> Iterator[tuple[str, in
 
 
 class _Read(NamedTuple):
-    """A record that the command has read. Holding its data keeps the ids from being reused."""
+    """A record that the command has read, with the values of the fields that its class lacks.
+
+    Its data is held so that Python cannot reuse the ids of the strings and numbers in it.
+    """
 
     content: Trace
     values: Values
@@ -131,42 +151,73 @@ class _Read(NamedTuple):
 
 
 class Copies:
-    """What one command has read and built, and the newer values that are at stake."""
+    """Tracks the records that one command reads and constructs, to detect copies among them.
+
+    A copy lacks the fields that only newer code knows, so storing it may lose their values.
+    """
 
     def __init__(self) -> None:
         self.unindexed: list[tuple[RecordShape, dict[str, Any], bool]] = []
-        """The data that was decoded (True) or encoded (False) since the last `_find`, in order."""
+        """The records that `_find` has not processed yet, in order. Each has its shape, its data,
+        and whether it was decoded from the state (True) or encoded for it (False).
+        """
         self.pending_warnings: dict[tuple[WarningKind, str], str] = {}
-        """Those to raise if the command succeeds, each with its field; and the user's line."""
+        """The warnings to give if the command succeeds: for each kind of warning and field, the
+        line of the user's code.
+        """
         self.error: NewerDataError | None = None
-        """Fails the command when it ends, unless it has to run again."""
+        """The error that fails the command when it ends, unless the command has to run again."""
         self.lines: dict[str, str] = {}
-        """For each class, where the command has first stored a record that it has not read."""
+        """For each class name, the user's line that first stored a record which the command had not
+        read from the state.
+        """
         self.received = Counter[Value]()
-        """The newer values in the arguments of a timer or task that it has not passed on."""
+        """The values of unknown fields that a timer or task has received in its arguments, and has
+        not passed on to another timer or task.
+        """
         self.put_back: dict[int, tuple[list[Trace], dict[str, Any]]] = {}
-        """The traces and the data of the caller's records of the past that are not stored yet."""
+        """The arguments that the caller has read from an earlier state, and that the command has
+        not stored yet. Each has the evidence that would identify a copy of it, and its data.
+        """
         self._stored: list[tuple[RecordShape, Any]] = []
-        """The built records that were stored while there were any of those."""
+        """The constructed records that the command stored while `put_back` was not empty.
+        `_note_copies_of_past` checks whether they are copies of the records in `put_back`.
+        """
         self._read: dict[tuple[Any, ...], _Read] = {}
-        """By class and the ids of the scalars."""
+        """The records that the command has read, by class name and the ids of their scalars."""
         self._traced: dict[Trace, set[Values]] = {}
-        """The newer values of the records read."""
+        """Finds the possible originals of a copy. It maps each piece of evidence, such as the id of
+        a string, to the values in the unknown fields of each read record that has this evidence.
+        """
         self._built: dict[Trace, tuple[_Read | None, set[Trace]]] = {}
-        """By content, the original and the traces of the record that was encoded last."""
+        """For each result of `content_of`, what is known of the last constructed record with that
+        content: the read record that it is a copy of, if any, and its own `Trace` values.
+        """
         self._inserted: set[bytes] = set()
         self._inserted_traces: set[Trace] = set()
         self._untraced: set[str] = set()
-        """The classes of the stored records whose originals are not known, if they have any."""
+        """The class names of the constructed records that the command has stored, and for which no
+        original was found. Such a record may still be a copy.
+        """
         self._arguments: set[Trace] = set()
-        """The contents and values of the caller's inserted records, which may be copies of any."""
+        """The whole contents and the field values of the arguments that the command has inserted.
+        The caller may have copied these records from any stored record.
+        """
         self._resent: set[Value] = set()
-        """The newer values of the removed records that are similar to one of those."""
+        """The values in the unknown fields of removed records that share a field's value with an
+        argument that the command has inserted.
+        """
         self._at_stake: dict[Value, str] = {}
-        """The values that must not vanish from the state, each with what the command has done."""
+        """The values of unknown fields whose disappearance from the state fails the command. Each
+        has the words for the error, which say what the command has done.
+        """
 
     def _find(self, shape: RecordShape, new: Any) -> tuple[_Read | None, set[Trace]]:
-        """Return a built record's original, whose every id it has, or None; and its traces."""
+        """Return the read record that a constructed record is a copy of, and the copy's traces.
+
+        A record is the original if its strings and large numbers are the very same objects. If no
+        read record is, None takes its place.
+        """
         for one, data, is_read in self.unindexed:
             content, scalars = content_of(one, data), [*_scalars(one, data)]
             ids = one.name, *(scalar for _, scalar in scalars if type(scalar) is int)
@@ -181,21 +232,27 @@ class Copies:
         return self._built.get(content := content_of(shape, new), (None, {content}))
 
     def note_warning(self, kind: WarningKind, cls: str, key: str, line: str | None = None) -> None:
-        """Note a warning about a field."""
+        """Note a warning about the field `cls.key`, to be given if the command succeeds."""
         if (found := (kind, f"{cls}.{key}")) not in self.pending_warnings:
             self.pending_warnings[found] = user_line() if line is None else line
 
     def note_stored(self, cls: str) -> None:
-        """Note that the command stores a record other than in a place for its origin."""
+        """Remember the user's line that first stores a record of a class, for later warnings.
+
+        This is called for a constructed record, and for any argument of a timer or task.
+        """
         if cls not in self.lines:
             self.lines[cls] = user_line()
 
     def was_inserted(self, data: Any) -> bool:
-        """Tell whether a record is of this command, which stores it again after each change."""
+        """Tell whether this command has itself inserted a record with this data.
+
+        The command stores such a record again after each change, which overwrites nothing old.
+        """
         return encode(data) in self._inserted
 
     def insert(self, shape: RecordShape, new: Any, *, is_argument: bool = False) -> None:
-        """Note a built record that overwrites none."""
+        """Note that the command stores a constructed record where no stored record was before."""
         self._inserted.add(encode(new))
         self._stored += [(shape, new)] * bool(self.put_back)
         self._untraced.add(shape.name)
@@ -204,10 +261,10 @@ class Copies:
         self._inserted_traces |= self._find(shape, new)[1]
 
     def overwrite(self, shape: RecordShape, new: Any, old: Any, *, has_read_old: bool) -> None:
-        """Note a built record that has got the unknown fields of the one that it overwrites."""
+        """Note that a constructed record overwrites a stored one, and gets its unknown fields."""
         self._stored += [(shape, new)] * bool(self.put_back)
         for value in newer_values(shape, old) - newer_values(shape, new):
-            # The class has this field, and only the caller does not.
+            # The value can only differ if the class has this field, and the caller does not.
             if has_read_old and new.get(value[1]) != shape.fills.get(value[1]):
                 self.note_warning(WarningKind.MAY_BE_DEFAULT, *value[:2])
             else:
@@ -226,7 +283,8 @@ class Copies:
                     self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
             return
         self._untraced.add(shape.name)
-        # A value that the overwritten record has too says nothing about another one.
+        # Only changed fields count: a value that the overwritten record has too is no evidence that
+        # the new record was copied from a third one.
         for trace in traces:
             for values in self._traced.get(trace, ()) if trace[1] in {"", *changed} else ():
                 if values != own:
@@ -235,7 +293,7 @@ class Copies:
                     break
 
     def overwrite_item(self, shape: Shape, old: Any) -> None:
-        """Note that an item is overwritten by a record which cannot get its newer fields."""
+        """Note that a list item or row is replaced by a record that cannot get its newer fields."""
         reason = "replaces a list item, or an assigned container's row, with a new or copied one"
         self._at_stake |= dict.fromkeys(_values_in(shape, old), reason)
 
@@ -244,18 +302,22 @@ class Copies:
             self._at_stake[value] = f"removes such a {value[0]}, and stores a copy of it"
 
     def require_kept(self, rows: Iterable[tuple[Shape, Any, Any]], *, can_wait: bool) -> None:
-        """Raise `NewerDataError` if the command has lost a value; note a warning if it may have.
+        """Raise `NewerDataError` if the command has lost the value of a field that it lacks.
+
+        If it only may have lost one, a warning is noted. The scope calls this when the command
+        ends.
 
         Args:
             rows: the shape, and the data before and after, of each row that may have changed.
-            can_wait: the fields are about to be dropped, so a refusal only delays the command.
+            can_wait: whether the unknown fields are about to be dropped, so that a refusal only
+                delays the command.
         """
         balance, displaced = self.received.copy(), set[Value]()
         for shape, old, new in rows if self.lines else ():
             was, now = _values_in(shape, old), _values_in(shape, new)
             balance.update(was)
             balance.subtract(now)
-            if self.was_inserted(new):  # the original may have moved, and a copy taken its key
+            if self.was_inserted(new):  # the original may have moved, and a copy may have its key
                 displaced.update(was - now)
             if self._arguments and was:
                 self._note_resent(shape, old, new)
@@ -263,7 +325,8 @@ class Copies:
         for trace in self._inserted_traces:
             for values in self._traced.get(trace, ()):
                 similar |= values
-                if type(trace[2]) is int:  # the very object, so it is taken from that record
+                # An id matches, so the inserted record has taken an object from the read record.
+                if type(trace[2]) is int:
                     self._note_copy(values)
         for value in sorted(removed | displaced):
             if value in self._at_stake:
@@ -280,7 +343,7 @@ class Copies:
         self._note_moved(balance)
 
     def _note_copies_of_past(self) -> None:
-        """Warn of each record that is stored in place of a similar one of the past."""
+        """Warn of each stored record that resembles one which was read from an earlier state."""
         originals = {trace: data for traces, data in self.put_back.values() for trace in traces}
         for shape, new in self._stored:
             equal = only_equal(content_of(shape, new))
@@ -290,7 +353,11 @@ class Copies:
                     self.note_warning(kind, cls, key, self.lines.get(cls, ""))
 
     def _note_moved(self, balance: Counter[Value]) -> None:
-        """Warn of each field that has fewer values: a copy may differ in every known field."""
+        """Warn of each unknown field that fewer records have a value in than before the command.
+
+        This applies if the command has stored a constructed record of that class. That record may
+        be a copy of a removed one, even if it differs in every known field.
+        """
         fewer = Counter[tuple[str, str]]()
         for value, count in balance.items():
             fewer[value[:2]] += count
@@ -300,7 +367,11 @@ class Copies:
                 self.note_warning(WarningKind.MAY_BE_MOVED, cls, key, self.lines[cls])
 
     def _note_resent(self, shape: Shape, old: Any, new: Any) -> None:
-        """Put at stake the records that have left a row, and that the caller has sent again."""
+        """Find the records that the command has removed from a row, and the caller has sent again.
+
+        If an inserted argument equals such a record, losing the record's newer values fails the
+        command. If the two only share a field's value, that loss is a warning.
+        """
         left = {content_of(*one) for one in _records_in(shape, new)}
         for one in _records_in(shape, old):
             if (content := content_of(*one)) in left:
@@ -313,5 +384,8 @@ class Copies:
 
 
 def _unknown_values(shape: RecordShape, data: Any) -> Values:
-    """Return the `newer_values` that a copy does not get, because its class lacks them."""
+    """Return a record's values in the fields that its class lacks, which a copy does not get.
+
+    Defaults are left out, and so are the fields that only an older caller lacks.
+    """
     return frozenset(one for one in newer_values(shape, data) if one[1] not in shape.fields)

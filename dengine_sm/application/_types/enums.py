@@ -1,8 +1,9 @@
 """Enums whose members equal their values, as those of `IntEnum` and `StrEnum` do.
 
-A member is stored by its name, but sorts as its value. A table keeps the values that its sort keys
-were made with, so all code makes the same ones, and an edit of a value rebuilds them. A table
-without them, as release 0.2.0 left it, sorts all members by name.
+Such an enum is called *mixed*. A member is stored by its name, but sorts as its value. A table
+stores the members' values that its sort keys were made with, so that all code makes the same sort
+keys, and an edit of a value rebuilds the sort keys. A table without stored values, as release 0.2.0
+left it, sorts all members by name.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from dengine_sm.application._types.shapes import ChoiceShape, Shape
 from dengine_sm.application._types.sort_keys import Member
 
 SortValues: TypeAlias = dict[str, dict[str, Any]]
-"""What each member sorts as, by the names of class and member; a list holds another name."""
+"""The value that each enum member sorts as, by the names of its class and of the member. A list in
+place of the value holds another name, by which the member sorts.
+"""
 
 _BASES = (int, float, str, bytes)
 
@@ -31,7 +34,7 @@ def is_mixed(cls: type) -> bool:
 
 
 def value_of(member: Any) -> Any:
-    """Return the plain value that a member of a mixed enum equals."""
+    """Return the plain value that a member of an enum such as `IntEnum` or `StrEnum` equals."""
     base = next(one for one in _BASES if isinstance(member, one))
     return str.__str__(member) if base is str else base(member)
 
@@ -43,7 +46,7 @@ def classes_in(types: Iterable[Type]) -> list[Any]:
 
 
 def sort_values(types: Iterable[Type]) -> SortValues:
-    """Return those of the enums within some types that must not sort by their members' names."""
+    """Return the sort values of the enums in some types that must not sort by member name."""
     of: dict[type, dict[str, Any]] = {}
     for part in (part for one in types for part in one.reachable()):
         enums = [cls for cls in part.classes if issubclass(cls, Enum)]
@@ -68,7 +71,7 @@ def sort_values(types: Iterable[Type]) -> SortValues:
 
 
 def sortable(member: Member, values: SortValues) -> Any:
-    """Return what a member sorts as."""
+    """Return the value that an enum member sorts as, or a `Member` if it sorts by name."""
     known = values.get(member.of, {})
     if isinstance(member.names, str):
         value = known.get(member.names, member)
@@ -91,7 +94,10 @@ def names_in(shape: Shape) -> Iterator[str]:
 
 
 def ambiguous_in(type_: Type) -> list[Any]:
-    """Return the members of mixed enums that share a union with values that they may equal."""
+    """Return the enum members that may equal a value of another member of the same union.
+
+    An example is each member of the `IntEnum` in `Priority | int`.
+    """
     unions = [one for one in type_.reachable() if one.kind == "union"]
     return [
         member
@@ -105,7 +111,10 @@ def ambiguous_in(type_: Type) -> list[Any]:
 
 
 def twins(value: Any, members: Sequence[Any]) -> list[Any]:
-    """Return a key, then the equal ones that have members in place of values, or the reverse."""
+    """Return a key, followed by the keys that equal it but are stored differently.
+
+    These have one of the enum `members` in place of a plain value, or the reverse.
+    """
     if isinstance(value, tuple):
         found = product(*(twins(item, members) for item in value))
         return [tuple.__new__(type(value), items) for items in found]

@@ -1,7 +1,8 @@
 """Dates and times under freezegun, which is never imported here.
 
-While it freezes the clock, `date` and `datetime` name subclasses without state of their own. That
-holds in all modules, also in ours, so a class that is kept or compared goes through `plain_class`.
+While freezegun freezes the clock, the names `date` and `datetime` refer to its subclasses, which
+have no state of their own. That holds in all modules, also in this package, so a class that is kept
+or compared goes through `plain_class`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ T = TypeVar("T")
 
 _MODULE = "freezegun.api"
 SPELLINGS = {f"{_MODULE}.FakeDate": "datetime.date", f"{_MODULE}.FakeDatetime": "datetime.datetime"}
-"""How the `repr` of an annotation names each subclass, and the plain class."""
+"""Maps the name of each freezegun subclass in an annotation's `repr` to that of the plain class."""
 
 
 def plain_class(cls: T) -> T:

@@ -1,7 +1,8 @@
 """Generates the codec functions of one class, without a loop over its fields.
 
-A record's functions handle the usual case, in which the value or the data has exactly the fields of
-the class. They pass every other case to the general function, whose results and errors they share.
+A generated function handles the usual case, in which the value or the data has exactly the fields
+of the class. It passes every other case to the function `general`, which loops over the fields.
+Both give the same results and errors.
 
 The source is made of fixed text and numbers only. Field names, stored keys and classes reach it as
 variables: field 0 has the name `n0`, the key `k0`, the function `f0`, the value `v0`, and for
@@ -25,7 +26,7 @@ Fields: TypeAlias = Sequence[tuple[Any, Any, Convert]]
 """The name, the stored key, and the encoder, decoder or copier of each field."""
 
 UNSET = "-"
-"""Key in the data of a model: the fields that are not in its `model_fields_set`."""
+"""The key under which a pydantic model's data lists the fields not in its `model_fields_set`."""
 
 _UNCHANGED = {
     **{
@@ -33,11 +34,13 @@ _UNCHANGED = {
     },
     SCALARS[str].encode: "type(v#) is str and v#.isascii()",
 }
-"""For each function of a scalar, a condition under which it returns its argument."""
+"""For each encoder or decoder of a scalar, the source of a condition under which it returns its
+argument unchanged. The generated code then skips the call.
+"""
 
 
 def is_names(data: Any) -> bool:
-    """Tell whether data is a list of text."""
+    """Tell whether data is a list of strings."""
     return type(data) is list and {str}.issuperset(map(type, data))
 
 
@@ -47,7 +50,7 @@ def _each(fields: Fields, text: str, separator: str = ", ") -> str:
 
 
 def _read(fields: Fields, is_unusual: str, item: str) -> str:
-    """Return the source that reads each field, or else leaves `given` to the general function."""
+    """Return source that reads each field, or else passes `given` to the function `general`."""
     return f"""
     try:
         if is_usual := not ({is_unusual}):
@@ -59,7 +62,7 @@ def _read(fields: Fields, is_unusual: str, item: str) -> str:
 
 
 def _read_model(fields: Fields) -> str:
-    """Return `_read` for a model, which has to have exactly its fields."""
+    """Return source that reads each field of a pydantic model that has no other attributes."""
     has_others = f"len(own := given.__dict__) != {len(fields)} or given.__pydantic_private__"
     return _read(fields, f"type(given) is not cls or {has_others}", "own[n#]")
 
@@ -67,7 +70,7 @@ def _read_model(fields: Fields) -> str:
 def _converted(fields: Fields, read: str = "v#", note: str = "", indent: int = 4) -> str:
     """Return the source that converts each field; most scalars need no call.
 
-    `note` is the function that tells a TypeError its place.
+    `note` names the function that adds the field or item to the message of a TypeError.
     """
     lines = []
     for at, (_, _, convert) in enumerate(fields):
@@ -94,7 +97,7 @@ def _function(
     places: Iterable[Place | int] = (),
     **variables: Any,
 ) -> FunctionType:
-    """Return a function whose globals are some variables and those of the fields."""
+    """Return a function with the source `body`, whose globals are `variables` and the fields."""
     variables |= {
         "__name__": __name__,
         "names": frozenset(name for name, _, _ in fields),
@@ -116,7 +119,7 @@ def _function(
 def tuple_converter(
     parts: Sequence[Convert], source: type, target: type, refuse: Convert
 ) -> Convert:
-    """Return what converts a tuple or a list of fixed length to a new tuple or list."""
+    """Return a function that converts a tuple or list of fixed length to a new tuple or list."""
     fields = [(at, at, one) for at, one in enumerate(parts)]
     items = _each(fields, "v#,", " ")
     body = f"""
@@ -130,7 +133,11 @@ def tuple_converter(
 def record_encoder(
     cls: type, fields: Fields, places: Iterable[Place], general: Convert, *, may_have_more: bool
 ) -> Convert:
-    """Return the encoder of a dataclass or attrs class, whose values may have more attributes."""
+    """Return the encoder of a dataclass or attrs class.
+
+    With `may_have_more`, the encoder passes a value to `general` if it has attributes that are no
+    fields.
+    """
     has_more = "not names.issuperset(getattr(given, '__dict__', ()))" if may_have_more else "False"
     body = f"""
     if type(given) is not cls or {has_more}:
@@ -167,7 +174,10 @@ def _record_builder(
 def model_encoder(
     cls: type, fields: Fields, places: Iterable[Place], general: Convert, add_unset: Any
 ) -> Convert:
-    """Return the encoder of a model that has only fields; `add_unset` takes the model and data."""
+    """Return the encoder of a pydantic model without private attributes or extra fields.
+
+    `add_unset` takes the model and its data, and adds the names of the unset fields to the data.
+    """
     body = f"""
     {_read_model(fields)}
     {_converted(fields, note="at_field")}
@@ -177,7 +187,7 @@ def model_encoder(
 
 
 def model_decoder(cls: type, fields: Fields, general: Convert) -> Convert:
-    """Return the decoder of a model that has only fields."""
+    """Return the decoder of a pydantic model without private attributes or extra fields."""
     start = f"""
     {_read(fields, "type(given) is not dict", "given[k#]")}
     if len(given) == {len(fields)}:
@@ -192,7 +202,7 @@ def model_decoder(cls: type, fields: Fields, general: Convert) -> Convert:
 
 
 def model_copier(cls: type, fields: Fields, general: Convert) -> Convert:
-    """Return `Type.copier` for a model that has only fields."""
+    """Return a function that copies a pydantic model without private attributes or extra fields."""
     start = f"""
     {_read_model(fields)}
     is_set = {{*given.__pydantic_fields_set__}}
@@ -203,7 +213,10 @@ def model_copier(cls: type, fields: Fields, general: Convert) -> Convert:
 
 
 def _model_builder(cls: Any, fields: Fields, start: str, **variables: Any) -> Convert:
-    """Return a function that makes a model, given the source that reads its fields and `is_set`."""
+    """Return a function that makes a pydantic model without running its validators.
+
+    `start` is the source that reads the fields, and puts the names of the set fields in `is_set`.
+    """
     slots = {"__dict__": f"{{{_each(fields, 'n#: v#')}}}", "__pydantic_fields_set__": "is_set"}
     if not cls.__pydantic_root_model__:
         slots |= {"__pydantic_extra__": "None", "__pydantic_private__": "None"}
@@ -216,13 +229,13 @@ def _model_builder(cls: Any, fields: Fields, start: str, **variables: Any) -> Co
 
 
 def _setter(cls: type, name: str) -> Callable[[Any, Any], None]:
-    """Return what `object.__setattr__` calls for an attribute, which saves it the search."""
+    """Return the function that sets an attribute, so that it is not looked up for each model."""
     found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
     return getattr(found, "__set__", lambda model, value: object.__setattr__(model, name, value))
 
 
 def record_contents(names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:
-    """Return the functions of `Contents` for a dataclass or attrs class."""
+    """Return `Contents.take` and `Contents.are_same` for a dataclass or attrs class."""
     fields = [(name, name, type) for name in names]
     attributes = "[*getattr(given, '__dict__', ())]"
     take = f"""
@@ -241,7 +254,10 @@ def record_contents(names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any],
 
 
 def record_rebuilder(cls: type, names: Iterable[str], *, caches_hash: bool) -> Convert:
-    """Return `Contents.rebuild` for a dataclass or attrs class that has only fields."""
+    """Return a function that makes a record from the objects that `Contents.take` has listed.
+
+    The record is a dataclass or attrs class that has no attributes besides its fields.
+    """
     fields = [(name, name, type) for name in names]
     start = f"""
     {_each(fields, "v#, ", "")}_, _ = given"""
@@ -249,7 +265,10 @@ def record_rebuilder(cls: type, names: Iterable[str], *, caches_hash: bool) -> C
 
 
 def model_rebuilder(cls: type, names: Iterable[str]) -> Convert:
-    """Return `Contents.rebuild` for a model that has only fields."""
+    """Return a function that makes a model from the objects that `Contents.take` has listed.
+
+    The pydantic model has no private attributes or extra fields.
+    """
     fields = [(name, name, type) for name in names]
     start = f"""
     {_each(fields, "v#, ", "")}was_set, = given
@@ -258,7 +277,7 @@ def model_rebuilder(cls: type, names: Iterable[str]) -> Convert:
 
 
 def model_contents(cls: type, names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:
-    """Return the functions of `Contents` for a model that has only fields."""
+    """Return `Contents.take` and `Contents.are_same` for a pydantic model with only fields."""
     fields = [(name, name, type) for name in names]
     take = f"""
     {_read_model(fields)}

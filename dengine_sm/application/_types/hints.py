@@ -1,4 +1,4 @@
-"""Annotations: aliases, qualifiers, forward references and type variables."""
+"""Resolves the aliases, qualifiers, forward references and type variables in annotations."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | int | float | bool | None"
     """A JSON document."""
 else:
-    # The forward references of a recursive alias would be looked up in the module that uses it.
+    # At run time this is no recursive alias, because the forward references of an alias would be
+    # looked up in the module that uses it.
     JSON = NewType("JSON", Any)
 
 _TYPING = ("typing", "typing_extensions")
@@ -61,7 +62,7 @@ def _marks_in(hint: Any, *, is_whole: bool = True) -> Iterable[StoredAs]:
 
 
 def stored_name(hint: Any, default: str) -> str:
-    """Return the name that `StoredAs` gives a field, in an annotation with its extras."""
+    """Return the name that `StoredAs` gives a field in its annotation, or else `default`."""
     return next((one.name for one in _marks_in(hint)), default)
 
 
@@ -80,7 +81,7 @@ def is_alias(hint: Any) -> bool:
 
 
 def unqualified(hint: Any) -> tuple[Any, set[str]]:
-    """Return a hint without `Annotated`, `NotRequired` and their like, and the names of these."""
+    """Strip `Annotated` and qualifiers such as `NotRequired`; return the hint and their names."""
     found = set()
     while origin := get_origin(hint):
         name = getattr(origin, "_name", "") if type(origin).__module__ in _TYPING else ""
@@ -95,8 +96,8 @@ def unaliased(hint: Any, names: Mapping[str, Any] | None = None) -> Any:
     """Resolve the type aliases at the top of a hint, and drop `Annotated`.
 
     Args:
-        hint: resolved, not text.
-        names: for forward references that the module of an alias lacks.
+        hint: an evaluated annotation, not a string.
+        names: resolves the forward references that the module of an alias lacks.
 
     Raises:
         TypeError: an alias stands for itself.
@@ -126,7 +127,7 @@ def _bound(variables: Any, arguments: Any) -> dict[str, Any]:
 
 
 def substituted(hint: Any, bound: Mapping[str, Any]) -> Any:
-    """Replace the type variables of a hint; `bound` has them by name."""
+    """Replace the type variables in a hint; `bound` maps their names to the replacements."""
     if isinstance(hint, TypeVar):
         return bound.get(hint.__name__, hint)
     if bound and get_origin(hint) and (variables := getattr(hint, "__parameters__", ())):
@@ -155,7 +156,7 @@ def hints_of(
 
 
 def _bindings(hint: Any) -> dict[Any, dict[str, Any]]:
-    """Return the arguments that a class and each of its bases get."""
+    """Return the type arguments of a class and of each base, by the names of type variables."""
     cls = get_origin(hint) or hint
     own = _bound(getattr(cls, "__parameters__", ()), get_args(hint))
     found = {cls: own}

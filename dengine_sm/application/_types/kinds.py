@@ -51,16 +51,18 @@ from dengine_sm.application._types.shapes import (
 )
 
 array = checker(list)
-"""Refuses a CBOR set, whose order differs between processes."""
+"""Checks that decoded data is a list. It refuses a CBOR set, whose order differs between processes.
+"""
 
 
 class Scalar(Type):
-    """A number, text, bytes, a time or None."""
+    """The type of a value without parts: a number, text, bytes, a time or None."""
 
     def __init__(self, cls: type, codec: Codec, *also: type) -> None:
         super().__init__(cls.__name__, *ACCEPTED.get(cls, [cls]), *also)
         self.cls, self.kind, self._own_codec = cls, self.name, codec
-        # Some zones become offsets, and the classes of freezegun become plain ones.
+        # A decoded date may differ from the original: some zones become offsets, and the classes of
+        # freezegun become plain ones.
         self._is_exact = cls in SCALARS and not issubclass(cls, date)
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
@@ -119,7 +121,7 @@ class Choice(Type):
                 value = checker(cls)(equal[0] if equal else value)
             return {"e": names(value)}
 
-        by_name = cls.__members__.__getitem__  # that of a `StrEnum` is the one of `str`
+        by_name = cls.__members__.__getitem__  # a `StrEnum`'s own `__getitem__` is that of `str`
         codec = converted(cls, encode, decode_flag if self.kind == "flag" else by_name)
         return attrs.evolve(codec, identify=identify)
 
@@ -148,14 +150,18 @@ class Choice(Type):
 
 
 def flag_names(value: Flag) -> list[Any]:
-    """Return the names of the bits, and as a number those that have none."""
+    """Return the names of a flag's set bits, followed by its unnamed bits as one number."""
     members = [one for one in type(value) if one in value]
     rest = value.value & ~sum(one.value for one in members)
     return sorted(str(one.name) for one in members) + ([rest] if rest else [])
 
 
 class Collection(Type):
-    """A tuple, list, set, frozenset or dict; with `abstract`, other classes may stand for it."""
+    """The type of a tuple, list, set, frozenset or dict.
+
+    `abstract` is the annotation if that is an abstract class such as `Sequence`. Instances of other
+    classes that implement it are then accepted too.
+    """
 
     def __init__(
         self, cls: type, parts: Sequence[Type], *, is_open: bool, abstract: type | None = None
@@ -188,7 +194,7 @@ class Collection(Type):
         return CollectionShape(self.kind, self.name, [part.graph(seen) for part in self.parts])
 
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        """Also accept `tuple[X, X]` that has become `tuple[X, ...]`."""
+        """Merge with a stored shape; a stored `tuple[X, X]` may have become `tuple[X, ...]`."""
         is_other_tuple = stored.kind != self.kind and self.name == stored.name == "tuple"
         if not is_other_tuple or not isinstance(stored, CollectionShape):
             return super()._merged(stored, place, merge)
@@ -220,7 +226,7 @@ class Collection(Type):
         return attrs.evolve(codec, encode=encode_pending) if shape.length else codec
 
     def codec_of(self, parts: list[Codec]) -> Codec:
-        """Return the codec, given those of the parts."""
+        """Return the codec of the collection, given the codecs of its parts."""
         cls, check = self.cls, self._check
         if cls is dict:
             key, value = parts
@@ -288,7 +294,7 @@ class Collection(Type):
 
 
 class Document(Type):
-    """Any JSON value."""
+    """The type of `JSON` and `Any`, which allows any JSON value."""
 
     kind = "JSON"
     _is_mutable = True
@@ -297,7 +303,7 @@ class Document(Type):
         super().__init__("JSON", dict, list, str, int, float, bool, NoneType)
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
-        # An object is wrapped, or its only key could pass for the tag of a union member.
+        # A JSON object is wrapped, because its only key could pass for the tag of a union member.
         def encode(value: Any) -> Any:
             return {"j": copied_json(value)} if type(value) is dict else copied_json(value)
 
@@ -331,7 +337,11 @@ def copied_json(value: Any, levels: int = MAX_NESTING) -> Any:
 
 
 class OneOf(Type):
-    """A union. A value is stored with the name of its member, except None and the bare member."""
+    """The type of a union, whose values are stored with the name of their member as a tag.
+
+    None has no tag, and neither has the *bare* member. That is the `X` of `X | None`, or the type
+    that was stored before the annotation became a union.
+    """
 
     kind = "union"
 
@@ -345,7 +355,7 @@ class OneOf(Type):
         }
         others = [name for name in self.members if name != NONE]
         self.only = others[0] if len(others) == 1 else None
-        """The member of `X | None`."""
+        """The name of `X` if the union is `X | None`; otherwise None."""
 
     def also_takes(self, cls: type) -> bool:
         """Tell whether the values of a class fit an abstract member."""
@@ -362,12 +372,13 @@ class OneOf(Type):
         return UnionShape(self.kind, self.name, members, self.only)
 
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        """Also accept what was stored before the type became a union."""
+        """Merge with a stored shape, which may be from before the type became a union."""
         if isinstance(stored, UnionShape):
             old, bare = stored.members, stored.bare
         else:
             old, bare = {stored.name: stored}, None if stored.name == NONE else stored.name
-        # The class of the bare member may have been renamed, or its type widened.
+        # The class of the member that is stored without a tag may have been renamed, or its type
+        # widened.
         is_same = old.keys() <= {bare, NONE} or (merge.is_pending and self.only not in old)
         if self.only and bare and is_same:
             old, bare = {self.only if name == bare else name: old[name] for name in old}, self.only
@@ -424,7 +435,8 @@ class OneOf(Type):
             for name in [*by_class.get(plain_class(type(value)), ()), *sorted(codecs)]:
                 with suppress(TypeError):
                     data = codecs[name].identify(value)
-                    # Only values of a class of their own can equal no other member's.
+                    # A record or enum gets a tag, because it equals no value of another member.
+                    # Other values may be equal across members, as 1 and 1.0 are.
                     is_named = self.members[name].kind in ("record", "enum", "flag")
                     return {f"|{name}": data} if is_named and name != bare else data
             raise TypeError(f"expected {self}, observed {value!r:.80}")
@@ -432,7 +444,10 @@ class OneOf(Type):
         return Codec(encode, decode, identify)
 
     def _only_fit(self, codecs: Mapping[str, Codec], data: Any) -> Any:
-        """Decode an argument from a client for which the parameter is no union yet."""
+        """Decode an argument without a tag, from a client whose parameter is no union yet.
+
+        The data has to fit a member, and all members that it fits have to give the same class.
+        """
         found = []
         for codec in codecs.values():
             with suppress(TypeError):

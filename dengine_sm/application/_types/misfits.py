@@ -1,6 +1,7 @@
 """Names the place of a value that cannot be encoded, as in `Order.lines[2].price`.
 
-The codecs add their steps while the error passes through them, so a valid value costs nothing.
+Each codec adds its field or index to the path while the error passes through it, so a valid value
+costs nothing.
 """
 
 from __future__ import annotations
@@ -9,22 +10,24 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 IS_REPLAYING = ContextVar("is_replaying", default=False)
-"""Set while logged calls run again: they have to store and to answer what they did before."""
+"""True while logged calls are replayed, which have to store and answer exactly what they did
+before.
+"""
 
 _LONGEST_PATH = 200
 
 
 class Place(NamedTuple):
-    """A field of a class."""
+    """A field of a class, as the message about a wrong value names it."""
 
     owner: str
     name: str
     is_hidden: bool
-    """Whether the path ends here, because the keys within the field are secret."""
+    """Whether the path in the message ends at this field, because the keys within it are secret."""
 
 
 def at_item(error: TypeError, key: Any) -> None:
-    """Note the index or key of the item that an error is about; a field around it shows that."""
+    """Note in an error the index or key of the wrong item; `at_field` adds it to the message."""
     vars(error)["_path"] = f"[{key!r:.40}]{vars(error).get('_path', '')}"
 
 

@@ -1,7 +1,8 @@
-"""Encodes the arguments of timers and tasks, and of a task's calls, while there are newer fields.
+"""Encodes the arguments of timers and tasks, if stored records have fields that the code lacks.
 
-A record that the command has read carries its newer fields along. The signature of the timer or
-task then has their shapes, and lists them as `carried`, so that code with or without them reads it.
+A record that the command has read carries these newer fields along. The signature of the timer or
+task then has their shapes, and lists the fields as `carried`, so that code with or without the
+fields can read the arguments. This module also encodes the calls that a task makes.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ from dengine_sm.application._types.shapes import (
 def passed_on(
     types: Sequence[Type], args: Sequence[Any], data: list[Any]
 ) -> tuple[list[Any], list[StoredShape] | None]:
-    """Return what to store for the arguments of a timer or task, given their usual data.
+    """Return the data to store for the arguments of a timer or task, and their shapes.
 
-    Their shapes come second; None if they are those of the types.
+    `data` is the usual encoding of `args`. The result also has the stored fields that the classes
+    lack. If there are none, the types' own shapes apply, and None is returned for the shapes.
     """
     if (origins := ORIGINS.get()) is None:
         return data, None
@@ -46,13 +48,16 @@ def passed_on(
 
 
 def carries_fields(stored: StoredShape) -> bool:
-    """Tell whether a shape from a signature has fields that the scheduling code did not have."""
+    """Tell whether a timer's or task's argument has fields that the scheduling code lacked."""
     shapes = parse_shape(stored).reachable()
     return any(isinstance(one, RecordShape) and one.carried for one in shapes)
 
 
 def origins_for_task(call: Sequence[Any]) -> Origins | None:
-    """Return the value of `TASK_ORIGINS`, given a task's result of `arguments_in`."""
+    """Return what to set `TASK_ORIGINS` to while a task runs, given its decoded arguments.
+
+    The result is None unless a record among them has other fields than its class.
+    """
     if not isinstance(call, OlderArguments):
         return None
     origins = Origins(call.incomplete)
@@ -61,10 +66,13 @@ def origins_for_task(call: Sequence[Any]) -> Origins | None:
 
 
 def sent_by_task(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
-    """Encode the arguments of a task's call; what the task's own arguments omit stays omitted.
+    """Encode the arguments of a command or query that a running task calls.
+
+    A field that was missing from the task's own arguments is left out while it has its default.
 
     Raises:
-        NewerDataError: the call has a record of a class whose newer fields the task carries.
+        NewerDataError: the task has received values in fields that a class lacks, and the call has
+            a record of that class. A call cannot carry these values.
     """
     origins = TASK_ORIGINS.get()
     assert origins is not None

@@ -1,13 +1,15 @@
-"""Keeps the newer fields of the records that old code reads in the past, and then puts back.
+"""Keeps the newer fields of records that old code reads from an earlier state, and stores again.
 
 An object has no place for a field that its class lacks, so the process remembers these fields for
-each record that such a query returns. A command that gets the very object carries them along, as a
-timer does. Their shapes follow the call, after its decimal and trace contexts, in a byte string:
+each record that a query of an earlier state returns. A command that gets the very object carries
+the fields along, as a timer does. Their shapes follow the call, after its decimal and trace
+contexts, in a byte string:
 
     [[shape of each argument], [[content of a possible copy, newer fields of its original], ...]]
 
-A copy does not get the fields. The node has a warning if the command stores one without them.
-An equal record that shares no object with the original may be new, so it only causes a warning.
+A copy does not get the fields. If the command stores a copy without them, the node warns, or a
+strict machine refuses. An equal record that shares no object with the original may be new, so it
+causes only a warning, also in a strict machine.
 """
 
 from __future__ import annotations
@@ -29,16 +31,27 @@ from dengine_sm.application._types.values import Merge, Type, call_codec
 T = TypeVar("T")
 
 _KEPT = 100_000
-"""So many entries stay even if their records are gone, because the program may have copies."""
+"""The number of entries that `PastRecords` keeps even if their records are no longer in use,
+because the program may still have copies of these records.
+"""
 
 
 class PastRecords(Origins):
-    """What this process has read in the past. An instance encodes the arguments of one command."""
+    """Remembers the unknown fields of the records that this process read from earlier states.
+
+    The class holds these records for the whole process. An instance encodes the arguments of one
+    command, and adds the remembered fields to them.
+    """
 
     returned: ClassVar[dict[int, Carrier]] = {}
-    """By their ids. Not every record can have a weak reference, so `_sweep` releases them."""
+    """The records that queries of earlier states have returned, by their ids. Not every record can
+    have a weak reference, so `_sweep` releases the unused ones.
+    """
     _originals: ClassVar[dict[Trace, tuple[RecordShape, Any]]] = {}
-    """The data of the records with newer values that queries have read, returned or not."""
+    """The shape and data of each record that a query of an earlier state has read, returned or not,
+    if it has values in fields that its class lacks. The keys are the evidence that would identify a
+    copy.
+    """
     _sweep_at: ClassVar[int] = _KEPT
 
     def __init__(self) -> None:
@@ -47,12 +60,12 @@ class PastRecords(Origins):
 
     @classmethod
     def exist(cls) -> bool:
-        """Tell whether a command may have to carry anything."""
+        """Tell whether any record is remembered, so that a command's arguments need a check."""
         return bool(cls.returned or cls._originals)
 
     @classmethod
     def read_by(cls, query: Callable[..., T], *args: Any) -> T:
-        """Run a query, and remember the records that it reads."""
+        """Run a query of an earlier state, and remember the records that it reads."""
         if len(cls.returned) + len(cls._originals) > cls._sweep_at:
             cls._sweep()
         with _noted_by(Origins({})) as origins:
@@ -69,9 +82,10 @@ class PastRecords(Origins):
     @classmethod
     def _sweep(cls) -> None:
         cls._originals.clear()
-        for key in reversed([*cls.returned]):  # a record comes before its parts
+        for key in reversed([*cls.returned]):  # release a record before its parts, which it holds
             carrier = cls.returned.get(key)
-            if carrier and sys.getrefcount(carrier[0]) > 2:  # the carrier and this call have one
+            # The tuple `carrier` and the argument of `getrefcount` account for two references.
+            if carrier and sys.getrefcount(carrier[0]) > 2:
                 cls._note_original(carrier[2], carrier[1])
             else:
                 cls.returned.pop(key, None)
@@ -88,7 +102,10 @@ class PastRecords(Origins):
         return copy
 
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
-        """Return the data of an argument, with its newer fields if it is a record of the past."""
+        """Encode a record, and add its unknown fields if it was read from an earlier state.
+
+        A record that only resembles such a record is noted, so that the node can warn of it.
+        """
         data = codec.encode(record)
         if found := self.returned.get(id(record)):
             return self._carrying(shape.name, data, found[1], found[2])
@@ -100,7 +117,10 @@ class PastRecords(Origins):
         return data
 
     def sent(self, types: Sequence[Type], args: Sequence[Any]) -> tuple[list[Any], bytes] | None:
-        """Return the data of a command's arguments, and its suffix; None if it needs none."""
+        """Return the encoded arguments of a command, and the suffix to append to its call.
+
+        The result is None if no argument is, or resembles, a record from an earlier state.
+        """
         with _noted_by(self):
             values, shapes = passed_on(types, args, [])
         has_any = shapes or self._resembled
@@ -108,14 +128,17 @@ class PastRecords(Origins):
 
 
 class PutBack(NamedTuple):
-    """The arguments of a command that gets records of the past, and the suffix of its call."""
+    """The encoded arguments of a command that gets records which were read from an earlier state.
+
+    `described` is the part of the call's suffix that describes the newer fields of these records.
+    """
 
     values: list[Any]
     described: bytes
 
     @classmethod
     def of(cls, values: list[Any], suffix: bytes) -> PutBack | None:
-        """Find the description in what follows a call, if it is there."""
+        """Return a `PutBack` if the suffix of a call describes records from an earlier state."""
         while suffix:
             try:
                 item, suffix = split_first(suffix)
@@ -126,7 +149,7 @@ class PutBack(NamedTuple):
         return None
 
     def arguments(self, types: Sequence[Type], decode: Callable[..., list[Any]]) -> Sequence[Any]:
-        """Return the arguments, given `Operation.decode`."""
+        """Decode the arguments with their newer fields; `decode` is `Operation.decode`."""
         shapes, copies = decode_any(self.described)
         codecs = dict(zip(types, map(_codec_of, types, shapes), strict=False))
         decode = partial(decode, codec_of=lambda one: codecs.get(one) or call_codec(one))

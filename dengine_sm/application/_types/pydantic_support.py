@@ -1,4 +1,7 @@
-"""What is known about pydantic. It is never imported here: a program with models has done so."""
+"""Inspects, builds and validates pydantic models.
+
+This module never imports pydantic: a program that has models has already imported it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from dengine_sm.application._json.pydantic_rules import rules_of
 from dengine_sm.application._types.scalars import SCALARS, Codec, checker, converted
 
 EXTRA = "*"
-"""Stands for the extra fields of a model among its attributes."""
+"""The attribute name under which all extra fields of a pydantic model are stored as one dict."""
 
 _STAND_INS: dict[str, type] = {
     "EmailStr": str,
@@ -41,7 +44,7 @@ def is_secret(cls: Any) -> bool:
 
 
 def stand_in(cls: type) -> type | None:
-    """Return the class of the values of an annotation that only validates, such as `EmailStr`."""
+    """Return the real class behind a pydantic annotation, such as `str` for `EmailStr`, or None."""
     return _STAND_INS.get(cls.__name__) if cls.__module__.startswith("pydantic.") else None
 
 
@@ -54,7 +57,7 @@ def text_codec(cls: Any) -> Codec | None:
         return Codec(codec.encode, codec.decode, lambda one: {"p": codec.encode(one)})
     if not issubclass(cls, str) or not hasattr(cls, "__get_pydantic_core_schema__"):
         return None
-    check = checker(cls, str)  # its validator may return either
+    check = checker(cls, str)  # the class's validator may return an instance or a plain `str`
 
     def encode(value: Any) -> Any:
         data = text.encode(str.__str__(check(value)))
@@ -90,7 +93,10 @@ def extras_of(cls: Any) -> dict[str, Any]:
 
 
 def _declared(cls: Any, name: str, names: Mapping[str, Any], default: Any) -> Any:
-    """Resolve one annotation; some of `BaseModel` exist only for type checkers."""
+    """Resolve the annotation of one attribute of a model, or return `default` if it has none.
+
+    Resolving all annotations would fail, because some of `BaseModel` exist only for type checkers.
+    """
     for base in cls.__mro__:
         if name in (own := getattr(base, "__annotations__", {})):
             if base.__module__.startswith("pydantic."):
@@ -101,11 +107,14 @@ def _declared(cls: Any, name: str, names: Mapping[str, Any], default: Any) -> An
 
 
 def dereferenced(hint: Any, model: Any) -> Any:
-    """Resolve the placeholder in a field of a generic model that contains itself."""
+    """Return the class for pydantic's placeholder in a generic model that contains itself.
+
+    Any other hint is returned unchanged.
+    """
     if type(hint).__name__ == "PydanticRecursiveRef":
         for schema in model.__pydantic_core_schema__.get("definitions", ()):
             if schema["ref"] == hint.type_ref:
-                while "cls" not in schema and "schema" in schema:  # within its validators
+                while "cls" not in schema and "schema" in schema:  # skip the validators around it
                     schema = schema["schema"]
                 return schema.get("cls", hint)
     return hint
@@ -122,7 +131,7 @@ def has_own_eq(cls: Any) -> bool:
 
 
 def key_of(cls: Any, name: str) -> str:
-    """Return the name of a model's field in a dump."""
+    """Return the alias of a model's field, or its name if it has no alias."""
     info = cls.__pydantic_fields__[name]
     return str(info.alias or name)
 
@@ -144,9 +153,9 @@ def has_only_fields(cls: Any) -> bool:
 
 
 def builder_of(cls: Any) -> Callable[[dict[str, Any], Sequence[str]], Any]:
-    """Return what makes a model of final attributes and the names of the unset fields.
+    """Return a function that makes a model from its attributes and the names of the unset fields.
 
-    `model_construct` would run `model_post_init`.
+    No validator runs. `model_construct` is not used, because it would run `model_post_init`.
     """
     new, assign = object.__new__, object.__setattr__
     private_names, is_root = [*cls.__private_attributes__], cls.__pydantic_root_model__
@@ -168,19 +177,23 @@ def builder_of(cls: Any) -> Callable[[dict[str, Any], Sequence[str]], Any]:
 
 
 def takes_dicts(cls: Any) -> bool:
-    """Tell whether a model, and those within it, can be validated from what `Rules.keyed` makes."""
+    """Tell whether a model, with its inner models, can be validated from a dict of its fields.
+
+    `Rules.keyed` makes that dict.
+    """
     rules: Any = rules_of(cls)
     is_special = rules.is_root or rules.has_overlaps
     return not (is_special or cls.model_config.get("strict") or cls.__pydantic_custom_init__)
 
 
 def validated(cls: Any, values: Mapping[str, Any], named: Collection[str] = ()) -> Any:
-    """Return a model or pydantic dataclass after its validators; or raise TypeError.
+    """Make a model or pydantic dataclass and run its validators; raise TypeError if it is invalid.
 
     Args:
-        cls: to make.
-        values: of fields, by their names. Validators get them by alias, as from any other caller.
-        named: the fields that the caller gave by name.
+        cls: the class to make an instance of.
+        values: the values of the fields, by their names. Validators get them by alias, as from any
+            other caller.
+        named: the fields that the caller gave by name, and not by alias.
     """
     rules: Any = rules_of(cls)
     try:
@@ -198,13 +211,13 @@ def validated(cls: Any, values: Mapping[str, Any], named: Collection[str] = ()) 
 
 
 def field_value(cls: Any, name: str, given: Any) -> Any:
-    """Return a value as the type of a model's field; raise ValueError if it is none."""
+    """Convert a value to the type of a model's field; raise ValueError if it does not fit."""
     adapter = sys.modules["pydantic"].TypeAdapter(cls.__pydantic_fields__[name].annotation)
     return adapter.validate_python(given)
 
 
 def raise_if_invalid(cls: Any, error: Any) -> None:
-    """Raise a `ValidationError` as a TypeError of one line, without the input."""
+    """If `error` is a `ValidationError`, raise a TypeError of one line that omits the input."""
     if _is_subclass(type(error), "pydantic_core", "ValidationError"):
         problems = [
             f"{'.'.join(map(str, [cls.__name__, *one['loc']]))}: {one['msg']}"
@@ -214,7 +227,10 @@ def raise_if_invalid(cls: Any, error: Any) -> None:
 
 
 def check_fields(cls: Any, values: Mapping[str, Any]) -> None:
-    """Run `validated` on fields that their maker may have given by alias or by name."""
+    """Run a pydantic class's validators on its fields, given by alias or, failing that, by name.
+
+    It is not known which of the two the maker of the value used, and a validator may depend on it.
+    """
     try:
         validated(cls, values)
     except Exception:  # validators may raise anything

@@ -1,11 +1,14 @@
 """Remembers where each record with unknown fields came from, during a command.
 
-A record thus keeps these fields wherever the command puts it. Its encoded form names the origin by
-a number, which `unknown_fields.py` replaces before anything is stored.
+Unknown fields are stored fields that the record's class, or the caller, does not have. The *origin*
+of a record is the stored data that it was decoded from. With it, a record keeps its unknown fields
+wherever the command puts it. The record's encoded form names the origin by a number, which
+`unknown_fields.py` replaces with the unknown fields before anything is stored.
 
 A Python caller sends every field that it knows, so an argument with a missing field comes from
-older code. If the command stores it over another record, the missing fields are taken from that
-record, and the command runs again. Its own code thus works with the stored values.
+older code. If the command stores that argument over another record, the missing fields are taken
+from the stored record, and the command runs again. The command's own code thus works with the
+stored values.
 """
 
 from __future__ import annotations
@@ -22,30 +25,43 @@ from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import RecordShape, StoredShape
 
 ORIGIN = "@"
-"""The key of the origin's number in the data of a record."""
+"""A temporary key in a record's encoded data. Its value is the number under which `Origins` keeps
+the stored data that the record was decoded from.
+"""
 PASSED_ON = {"": ""}
-"""Stands for the unknown fields in the shape of an argument for a timer or task."""
+"""A marker in place of `RecordShape.unknown`, which says that the record is being encoded as an
+argument of a timer or task.
+"""
 
 Omitted: TypeAlias = Collection[tuple[type, str]]
 """The fields that a caller does not know, each as a class and a stored name."""
 Incomplete: TypeAlias = dict[int, tuple[Any, dict[str, Any], set[str], Callable[[Any], Any]]]
-"""Arguments by their ids: the record, its data, the missing fields, and the encoder of calls."""
+"""The records among a call's arguments that lack fields of their class, by their ids. Each entry
+has the record, its data, the missing fields, and the function that encodes it for a call.
+"""
 INCOMPLETE: ContextVar[Incomplete | None] = ContextVar("incomplete", default=None)
 Carrier: TypeAlias = tuple[Any, dict[str, Any], RecordShape]
 """An argument of a timer that carries fields which its class lacks, with its data and shape."""
 Resembled: TypeAlias = list[tuple[Trace, dict[str, Any]]]
-"""The arguments that may be copies of records of the past: their contents, and the newer fields."""
+"""The arguments that may be copies of records which the caller read from an earlier state. Each has
+its result of `content_of`, and the newer fields of the original.
+"""
 _CARRIERS: ContextVar[list[Carrier] | None] = ContextVar("carriers", default=None)
 
 
 class OlderArguments(list[Any]):
-    """The arguments of a call whose records lack or carry fields, and how to decode it again."""
+    """The decoded arguments of a call whose records have fewer or more fields than their classes.
+
+    `source` has the decoder and the data, so that the arguments can be decoded again for a rerun.
+    """
 
     source: tuple[Callable[[list[Any]], Sequence[Any]], list[Any]]
     incomplete: Incomplete
     carriers: list[Carrier]
     resembled: Resembled | None
-    """None unless the call puts records of the past back; see `past_records.py`."""
+    """The arguments that may be copies of records from an earlier state; None unless the call has
+    or resembles such records. See `past_records.py`.
+    """
 
 
 def arguments_in(
@@ -53,7 +69,7 @@ def arguments_in(
     values: list[Any],
     resembled: Resembled | None = None,
 ) -> Sequence[Any]:
-    """Decode arguments; they are `OlderArguments` if a record among them has other fields."""
+    """Decode arguments, as `OlderArguments` if a record has other fields than its class."""
     tokens = INCOMPLETE.set(found := Incomplete()), _CARRIERS.set(carriers := list[Carrier]())
     try:
         args = decode(values)
@@ -68,17 +84,26 @@ def arguments_in(
 
 
 class Origins:
-    """The origins of the records that one command has decoded, or received from older code."""
+    """Remembers the data from which one command has decoded each record with unknown fields.
+
+    It also tracks the arguments that older code has sent without some fields.
+    """
 
     def __init__(self, incomplete: Incomplete, carriers: Sequence[Carrier] = ()) -> None:
         self._data: list[dict[str, Any]] = []
         self._numbers: dict[bytes, int] = {}
-        """Equal data has one number, so that an unchanged record encodes as its copy does."""
+        """The position in `_data` of each record's encoded data. Equal data has one number, so that
+        an unchanged record is encoded to the same bytes as a second decoding of its row.
+        """
         self._records: dict[int, tuple[object, int, RecordShape]] = {}
-        """The records by their ids. Holding a record here keeps its id from being reused."""
+        """Each decoded record by its id, with its position in `_data` and its shape. Holding a
+        record here keeps its id from being reused.
+        """
         self._incomplete, self.must_rerun = incomplete, False
         self._unstored: dict[int, Codec | None] = dict.fromkeys(incomplete)
-        """The incomplete arguments that are not stored yet, each with the codec of its place."""
+        """The ids of the arguments that lack fields and are not stored yet. Each gets the codec of
+        the place where the command stores it.
+        """
         self._defaults = {
             (type(record), key, encode(data_of(record)[key]))
             for record, _, missing, data_of in incomplete.values()
@@ -89,28 +114,36 @@ class Origins:
         """The ids of the objects in the command's arguments."""
         self.copies = Copies()
         self.carried: dict[str, dict[str, StoredShape]] = {}
-        """By class, the newer fields in the arguments of the timer or task that is being stored."""
+        """The shapes of the unknown fields in the arguments of the timer or task that is being
+        stored, by class name and field.
+        """
         for carrier in carriers:
             self.note(*carrier)
         self.receive(carriers)
         self._carriers = len(self._data)
-        """The first numbers are those of a timer's arguments."""
+        """How many of the first items of `_data` came with the call's arguments, as for a timer,
+        and not from the state.
+        """
         self._numbers.clear()
 
     def receive(self, carriers: Sequence[Carrier]) -> None:
-        """Note the newer values that the arguments of a timer or task bring along."""
+        """Note the values of unknown fields that the arguments of a timer or task bring along."""
         for _, data, shape in carriers:
             self.copies.received.update(newer_values(shape, data))
 
     def put_back(self, resembled: Resembled) -> None:
-        """Note that the carriers are of the past: a command that skips one loses nothing."""
+        """Note that the arguments with unknown fields were read from an earlier state.
+
+        Unlike a timer's arguments, they are only copies of old data, so a command that does not
+        store one of them loses nothing.
+        """
         self.copies = Copies()
         carriers = {n: (exact_traces(*one), one[1]) for n, one in self.noted().items()}
         others = {-at: ([content], data) for at, (content, data) in enumerate(resembled, 1)}
         self.copies.put_back = carriers | others
 
     def noted(self) -> dict[int, tuple[RecordShape, dict[str, Any]]]:
-        """Return the shape and the data of each origin, by its number."""
+        """Return the shape and the stored data of each decoded record, by its number."""
         return {number: (shape, self._data[number]) for _, number, shape in self._records.values()}
 
     def note(self, record: object, data: dict[str, Any], shape: RecordShape) -> None:
@@ -123,20 +156,25 @@ class Origins:
         self._records[id(record)] = record, number, shape
 
     def has_read(self, data: dict[str, Any]) -> bool:
-        """Tell whether the command has decoded a record from the state."""
+        """Tell whether the command has decoded a record with this data from the state."""
         return encode(data) in self._numbers
 
     def data_of(self, number: int, old: dict[str, Any] | None) -> dict[str, Any]:
-        """Return the data whose unknown fields a record gets, given that which it overwrites."""
-        if number < self._carriers and old:  # a field may have been added since the timer was
+        """Return the data from which a record takes its unknown fields when it is stored.
+
+        `number` says what the record was decoded from, and `old` is the data that it overwrites.
+        """
+        # A field may have been added after the timer was scheduled; `old` supplies it.
+        if number < self._carriers and old:
             return old | {UNSET: []} | self._data[number]
         return self._data[number]
 
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
-        """Return a record's data, which names its origin; an argument's is negative.
+        """Encode a record, and add the number of the stored data that it was decoded from.
 
-        Newer code may have split the class in two, so a record that moves to a place with other
-        unknown fields counts as built.
+        A record from the command's arguments gets its negated id instead. Newer code may have split
+        the class in two, so a record that moves to a place with other unknown fields gets no
+        number, as if the command had constructed it.
         """
         data, found = codec.encode(record), self._records.get(id(record))
         if shape.unknown is PASSED_ON:
@@ -171,7 +209,7 @@ class Origins:
         return origin.unknown == place.unknown
 
     def _carrying(self, cls: str, data: Any, origin: dict[str, Any], shape: RecordShape) -> Any:
-        """Add the newer fields of its origin to the data of an argument for a timer or task."""
+        """Add a record's stored unknown fields to its data as an argument of a timer or task."""
         values, unset = {**shape.fills, **origin}, {*data.get(UNSET, ())}
         for key, stored in shape.unknown_shapes.items():
             if key in values:
@@ -183,7 +221,11 @@ class Origins:
         return data | {UNSET: sorted(unset)} if unset else data
 
     def _check_reset(self, cls: type, shape: RecordShape, new: Any, old: Any) -> None:
-        """Fail if a field gets its default, which may be copied from an incomplete argument."""
+        """Check a stored record's changes in the fields that an older caller has not sent.
+
+        The new value may come from the default in that caller's argument. So a change to the
+        default fails the command, and any other change gets a warning.
+        """
         old = {**shape.fills, **old}
         for key in shape.unknown:
             if (cls, key) in self._missing and key in new and new[key] != old.get(key):
@@ -194,7 +236,10 @@ class Origins:
                     self.copies.note_warning(WarningKind.MAY_BE_DEFAULT, shape.name, key)
 
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
-        """Give an argument the missing fields of the record that it first overwrites."""
+        """Fill in the fields that an argument lacks from the first stored record it overwrites.
+
+        The command then has to run again, so that its code sees these values.
+        """
         if (codec := self._unstored.pop(-number, None)) and old is not None:
             _, data, missing, data_of = self._incomplete[-number]
             data |= {key: one for key, one in data_of(codec.decode(old)).items() if key in missing}
@@ -203,11 +248,16 @@ class Origins:
 
 ORIGINS: ContextVar[Origins | None] = ContextVar("origins", default=None)
 TASK_ORIGINS: ContextVar[Origins | None] = ContextVar("task_origins", default=None)
-"""Set while a task runs whose arguments have records with missing or newer fields."""
+"""The `Origins` of the running task, if its arguments have records with fewer or more fields than
+their classes; otherwise None.
+"""
 
 
 def traced(codec: Codec, shape: RecordShape) -> Codec:
-    """Wrap the codec of a record, so that decoding notes its origin and encoding names it."""
+    """Wrap the codec of a record that has unknown fields, so that these fields are kept.
+
+    Decoding remembers the record's stored data in `ORIGINS`, and encoding adds that data's number.
+    """
 
     def decode(data: Any) -> Any:
         if (origins := ORIGINS.get()) is None or type(data) is not dict:

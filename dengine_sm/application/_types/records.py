@@ -1,4 +1,4 @@
-"""Attrs classes and dataclasses: their fields, and instances made without a constructor."""
+"""Reads the fields of attrs classes and dataclasses, and builds and validates their instances."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def is_record(cls: type) -> bool:
     """Tell whether a class is a frozen attrs class or dataclass."""
     if attrs.has(cls):
         return attrs.inspect(cls).is_frozen
-    parameters = vars(cls).get("__dataclass_params__")  # not those of a base
+    parameters = vars(cls).get("__dataclass_params__")  # not inherited from a base
     return parameters is not None and bool(parameters.frozen)
 
 
@@ -50,19 +50,22 @@ def _pydantic_field(cls: Any, name: str) -> Any:
 
 
 def hidden_in_repr(cls: Any) -> set[str]:
-    """Return the fields with `repr=False` of any class with named fields."""
+    """Return the names of a class's fields that have `repr=False` or a `repr` function."""
     fields = {one.name: one for one in _fields(cls)} if has_fields(cls) else {}
     fields |= getattr(cls, "__pydantic_fields__", {})
     return {name for name, one in fields.items() if one.repr is not True}
 
 
 def always(value: Any) -> bool:
-    """Stand for `exclude=True`."""
+    """Return True: this is the condition for omitting a field that has `exclude=True`."""
     return True
 
 
 def exclusions_of(cls: Any, hints: Mapping[str, Any]) -> dict[str, Callable[[Any], bool]]:
-    """Return what `Field(exclude=...)` and `exclude_if` say on a class that is not of pydantic."""
+    """Return, for each field with `Field(exclude=...)` or `exclude_if`, when to omit its value.
+
+    The result is empty for pydantic's own classes, which apply these settings themselves.
+    """
     found: dict[str, Callable[[Any], bool]] = {}
     for name, hint in () if is_pydantic(cls) or issubclass(cls, tuple) else hints.items():
         field = getattr(cls, "__dataclass_fields__", {}).get(name)
@@ -88,7 +91,7 @@ def _argument(cls: Any, field: Any) -> str | None:
 
 
 def fields_of(hint: Any, names: Mapping[str, Any]) -> list[tuple[str, str | None, Any]]:
-    """Return name, name in the constructor, and annotation of each field."""
+    """Return each field's name, the name of its argument in the constructor, and its annotation."""
     cls, hints = get_origin(hint) or hint, hints_of(hint, names)
     if any(isinstance(one, dataclasses.InitVar) for one in hints.values()):
         raise TypeError(f"{cls.__name__} cannot be stored: its InitVar is no part of the value")
@@ -108,10 +111,10 @@ def has_default(cls: Any, name: str) -> bool:
 
 
 def default_of(cls: Any, name: str) -> Any:
-    """Return what a new record gets for a field.
+    """Return the default value of a record's field, after its factory and converter.
 
     Raises:
-        TypeError: it has no default, or one that depends on other fields.
+        TypeError: the field has no default, or one that depends on other fields.
     """
     field = next(one for one in _fields(cls) if one.name == name)
     if info := _pydantic_field(cls, name):
@@ -131,7 +134,7 @@ def default_of(cls: Any, name: str) -> Any:
 
 
 def compared(cls: Any) -> dict[str, Callable[[Any], Any] | None]:
-    """Return the fields that `==` looks at, each with the function that it applies first."""
+    """Return the fields that `==` compares, each with the key function that attrs applies first."""
     if attrs.has(cls):
         return {one.name: one.eq_key for one in _fields(cls) if one.eq}
     return {one.name: None for one in _fields(cls) if one.compare}
@@ -144,7 +147,7 @@ def has_own_eq(cls: Any) -> bool:
 
 
 def post_init_of(cls: Any) -> Callable[[Any], None] | None:
-    """Return the method that the constructor calls last."""
+    """Return a class's `__post_init__` or `__attrs_post_init__` method, or None."""
     return getattr(cls, "__attrs_post_init__" if attrs.has(cls) else "__post_init__", None)
 
 
@@ -154,7 +157,7 @@ def caches_hash(cls: Any) -> bool:
 
 
 def builder_of(cls: Any) -> Callable[[Mapping[str, Any]], Any]:
-    """Return what makes a record of final values; no validator or converter runs again."""
+    """Return a function that makes a record from its fields, without validators or converters."""
     new, assign = object.__new__, object.__setattr__
     has_cache = caches_hash(cls)
 
@@ -170,9 +173,12 @@ def builder_of(cls: Any) -> Callable[[Mapping[str, Any]], Any]:
 
 
 def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
-    """Let the post-init method set attributes that are no fields; the fields stay."""
+    """Run a record's post-init method, so that it sets the attributes that are no fields.
+
+    Afterwards the fields are set to `values` again, in case the method has changed them.
+    """
     if post_init := post_init_of(type(record)):
-        with suppress(Exception):  # a check that came after the record was stored
+        with suppress(Exception):  # the method may have gained a check since the record was stored
             post_init(record)
     for name, value in values.items():
         object.__setattr__(record, name, value)
@@ -181,7 +187,8 @@ def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
 def validate(value: Any, excuse: _Excuse | None = None) -> None:
     """Run the validators of all records in a value that a client has sent; change nothing.
 
-    `excuse` gets a record that fails, and its error. If it returns, the check goes on.
+    `excuse` is called with each record that fails, and its error. If `excuse` returns instead of
+    raising, the validation goes on.
     """
     cls: Any = type(value)
     if cls not in _LEAVES and (validator := _validator_of(cls)):
@@ -226,7 +233,8 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
         if not _LEAVES.issuperset(map(type, values.values())):
             _validate_items(values.values(), excuse)
         if has_converter:
-            attrs.validate(record)  # converters need not accept their own results
+            # The constructor is not called, because converters need not accept their own results.
+            attrs.validate(record)
         elif is_of_pydantic:
             given = {one.name: values[one.name] for one in fields if one.init}
             pydantic_support.check_fields(cls, _copied(given))
@@ -240,7 +248,7 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
 def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None) -> None:
     own = model.__dict__
     is_complete = own.keys() == fields == model.__pydantic_fields_set__
-    if is_complete and _LEAVES.issuperset(map(type, own.values())):  # nothing to omit or protect
+    if is_complete and _LEAVES.issuperset(map(type, own.values())):  # no field to omit or to copy
         pydantic_support.check_fields(type(model), {**own})
         return
     given = pydantic_support.attributes_of(model)
@@ -251,5 +259,5 @@ def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None)
 
 
 def _copied(values: dict[str, Any]) -> dict[str, Any]:
-    """Protect values from validators that change them in place."""
+    """Return deep copies of the values, because a validator may change them in place."""
     return {name: one if type(one) in _LEAVES else deepcopy(one) for name, one in values.items()}

@@ -1,4 +1,4 @@
-"""Codecs of values without parts, and the form in which equal keys are equal bytes."""
+"""The codecs of scalars, and `identity`, which gives equal keys the same encoded form."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _INTEGER_LIMIT = 10**_INTEGER_DIGITS
 
 
 def identity(value: Any) -> Any:
-    """Return what equal scalars have in common, such as `1`, `True` and `1.0`.
+    """Return data that is the same for all equal scalars, such as `1`, `True` and `1.0`.
 
     Raises:
         TypeError: the value equals no scalar.
@@ -64,17 +64,19 @@ def _number(value: Decimal) -> Any:
 
 @attrs.frozen
 class Codec:
-    """Turns values into CBOR's data and back. Each function raises TypeError for a misfit."""
+    """Turns values into CBOR's data and back; each function raises TypeError for a wrong type."""
 
     encode: Callable[[Any], Any]
-    """Checks types exactly, because a subclass would come back as something else."""
+    """Returns the data of a value. It demands the exact class, because an instance of a subclass
+    would be decoded as something else.
+    """
     decode: Callable[[Any], Any]
     identify: Callable[[Any], Any] = identity
-    """Returns data that is equal for equal keys."""
+    """Returns the data by which a value is looked up as a key; it is the same for equal values."""
 
 
 def checker(*classes: type) -> Callable[[Any], Any]:
-    """Return a function that passes values of exactly these classes."""
+    """Return a function that returns a value of exactly these classes, or else raises TypeError."""
     accepted, name = frozenset(classes), classes[0].__name__
 
     def check(value: Any) -> Any:
@@ -112,9 +114,10 @@ def _encode_text(value: Any) -> Any:
 
 
 def _aware(value: datetime) -> str:
-    """Return ISO text. The name of a zone follows the microseconds, as three digits a byte.
+    """Encode an aware datetime as ISO 8601 text that includes the name of its zone.
 
-    Python ignores such digits, so an earlier release reads the right instant and offset.
+    The name follows the microseconds, as three digits for each byte. Python's parser ignores such
+    digits, so an earlier release reads the right instant and offset.
     """
     if (offset := value.utcoffset()) is None:
         raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
@@ -125,7 +128,7 @@ def _aware(value: datetime) -> str:
 
 
 def _zoned(text: str) -> datetime:
-    value = EPOCH.fromisoformat(text)  # a plain one, also under freezegun
+    value = EPOCH.fromisoformat(text)  # gives a plain `datetime`, also under freezegun
     if len(text) > _LONGEST_PLAIN and (found := _ZONE.match(text, _ZONE_AT)) and value.tzinfo:
         # If this host lacks the zone, or has other rules for it, the instant still holds.
         with suppress(LookupError, ValueError, OSError, OverflowError):
@@ -156,7 +159,7 @@ def _identify_time(value: Any) -> Any:
 
 
 def _decimal(data: Any) -> Decimal:
-    """Also decode what was an `int` when it was stored or sent."""
+    """Decode a `Decimal` from text, or from what was an `int` when it was stored or sent."""
     return Decimal(data if type(data) in (int, bool) else _check_text(data))
 
 
@@ -169,7 +172,7 @@ AWARE = converted(plain_class(datetime), _aware, _zoned)
 _DATE = converted(plain_class(date), date.isoformat, plain_class(date).fromisoformat)
 _TIME = converted(time, _time_text, time.fromisoformat)
 ACCEPTED: dict[type, tuple[type, ...]] = {int: (int, bool), float: (float, int, bool)}
-"""What mypy accepts for an annotation besides the class itself."""
+"""The classes whose values a numeric annotation accepts, as in mypy."""
 SCALARS: dict[type, Codec] = {
     **{cls: _native(cls) for cls in (int, float, bool, bytes, NoneType)},
     str: Codec(_encode_text, _check_text),

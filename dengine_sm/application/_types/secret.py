@@ -34,7 +34,7 @@ class Secret:
 
 
 def has_secret(hint: Any, aliases: tuple[Any, ...] = ()) -> bool:
-    """Tell whether an annotation has the mark at any depth, also in an alias or a `NewType`."""
+    """Tell whether an annotation has `Secret` at any depth, also in an alias or a `NewType`."""
     if hint is Secret or isinstance(hint, Secret):
         return True
     inner = getattr(hint, "__value__", None) or getattr(hint, "__supertype__", None)
@@ -44,7 +44,10 @@ def has_secret(hint: Any, aliases: tuple[Any, ...] = ()) -> bool:
 
 
 def secret_parts(hint: Any) -> list[str]:
-    """Return the suffixes of the marked places of a machine's field: "" for values, " key"."""
+    """Return which parts of a machine's field are `Secret`: "" for its values, " key" for its keys.
+
+    These are the suffixes of the field's name in the row `SECRETS`.
+    """
     if getattr(concrete_origin(hint), "__name__", "") not in ("dict", "Table"):
         return ["", " key"] * has_secret(hint)
     return [
@@ -53,6 +56,6 @@ def secret_parts(hint: Any) -> list[str]:
 
 
 def secret_parameters(function: Any, names: Mapping[str, Any]) -> set[str]:
-    """Return the names of a function's marked parameters."""
+    """Return the names of a function's parameters that are annotated with `Secret`."""
     hints = get_type_hints(function, None, dict(names), include_extras=True)
     return {name for name, hint in hints.items() if has_secret(hint)}

@@ -9,7 +9,9 @@ by a reference, and lists these nodes once:
     {"kind": "recursive", "name": name, "root": shape, "definitions": [shape, ...]}
     {"kind": "reference", "name": name, "number": 0}
 
-Fields that are described as *marks* are set only by a merge with `Merge.is_pending`. They tell how
+A *merge* combines the shape of the code's type with the stored shape. It is *pending* if the stored
+shape stays in force; see `Merge.is_pending`. Only a merge sets the fields `narrow`, `wide`,
+`length`, `pending`, `required`, `unknown`, `unknown_shapes`, `needed` and `is_key`. They *mark* how
 this program's type differs from the stored one, and never reach the schema.
 """
 
@@ -24,27 +26,33 @@ import attrs
 
 StoredShape: TypeAlias = dict[str, Any]
 Child: TypeAlias = "tuple[str | None, Shape, Any]"
-"""A direct part of a value: its name if it is a field or a union member, its shape and its data."""
+"""A direct part of an encoded value, as its name, shape and data. Only a field or a union member
+has a name.
+"""
 
 NONE = NoneType.__name__
 WIDENED = "widened"
 """The kind of a scalar whose rows may hold narrower data; see `widening.py`."""
 BARE = "bare member"
-"""The kind by which older code reads a type that has become a union. It is never stored."""
+"""The kind of shape with which older code reads its own type out of a stored union, after newer
+code has made that type a union. This kind is never stored.
+"""
 
 _REQUIRED = frozenset(["kind", "name", "parts", "members", "bare", "fields", "compared", "fills"])
-"""The keys that are stored even if their values are empty."""
+"""The keys of a stored shape that are written even if their values are empty."""
 
 
 # Nodes are compared and hashed by identity, because they can form cycles.
 @attrs.frozen(eq=False, slots=False)
 class Shape:
-    """One node of a type's description."""
+    """Describes a type, or one part of a type, without needing the application's classes."""
 
     kind: str
     name: str
     other: Mapping[str, Any] = attrs.field(default={}, kw_only=True)
-    """Keys that are stored last and unchanged, such as those that a later release has added."""
+    """The keys of the stored shape that have no attribute here, such as those that a later release
+    has added. They are written back last and unchanged.
+    """
 
     @staticmethod
     def placeholder() -> Shape:
@@ -52,7 +60,10 @@ class Shape:
         return object.__new__(Shape)
 
     def become(self, node: Shape) -> None:
-        """Take the class and the fields of a node; only the builder of a cycle may call this."""
+        """Turn this node into a copy of `node`, so that the nodes that refer to it see the change.
+
+        Nodes are otherwise frozen, so only the code that is building a graph may call this.
+        """
         object.__setattr__(self, "__class__", type(node))
         vars(self).update(vars(node))
 
@@ -66,11 +77,14 @@ class Shape:
         return ()
 
     def children(self, data: Any) -> list[Child]:
-        """Return those direct parts of a value's data that the shape describes."""
+        """Return the name, shape and data of each direct part of an encoded value."""
         return []
 
     def resolve(self, data: Any) -> tuple[Shape, Any]:
-        """Return the shape and the data within any unions; raise KeyError for an unknown member."""
+        """Return the shape and data of a value without the unions around it.
+
+        A union raises KeyError if the data names a member that it does not have.
+        """
         return self, data
 
     def reachable(self) -> list[Shape]:
@@ -83,30 +97,30 @@ class Shape:
 
 @attrs.frozen(eq=False, slots=False)
 class ScalarShape(Shape):
-    """A value without described parts: a scalar, a JSON document, or one of an unknown kind."""
+    """The shape of a scalar, of a JSON document, or of a kind that this release does not know."""
 
     narrow: Shape | None = attrs.field(default=None, kw_only=True)
-    """Mark: the stored shape, while it is still narrower than this one."""
+    """The stored shape, while this code has widened the type and that is not deployed yet."""
     wide: str = attrs.field(default="", kw_only=True)
-    """Mark: the stored kind, if it is wider than this one."""
+    """The stored kind, if newer code has widened it beyond the kind that this code has."""
 
 
 @attrs.frozen(eq=False, slots=False)
 class ChoiceShape(ScalarShape):
-    """An enum, a flag or a `Literal`."""
+    """The shape of an enum, a flag or a `Literal`."""
 
     members: Sequence[str] = ()
     pending: Sequence[str] = ()
-    """Mark: the members that cannot be written yet."""
+    """The members that this code adds to the stored type; writing them fails until a deploy."""
 
 
 @attrs.frozen(eq=False, slots=False)
 class CollectionShape(Shape):
-    """A tuple, list, set, frozenset or dict. The data of a dict is a list of pairs."""
+    """The shape of a tuple, list, set, frozenset or dict; a dict's data is a list of pairs."""
 
     parts: Sequence[Shape] = ()
     length: int = 0
-    """Mark: the length of the stored tuple, if this type allows any length."""
+    """The fixed length of the stored tuple, while this code allows any length; otherwise 0."""
 
     @property
     def is_open(self) -> bool:
@@ -118,7 +132,7 @@ class CollectionShape(Shape):
         return self.parts
 
     def children(self, data: Any) -> list[Child]:
-        """Return the items; for a dict, each key followed by its value."""
+        """Return the shape and data of each item; for a dict, each key is followed by its value."""
         if self.kind == "dict of any":
             data = [one for key, value in data or () for one in (key, value)]
         shapes = cycle(self.parts) if self.is_open else self.parts
@@ -127,26 +141,26 @@ class CollectionShape(Shape):
 
 @attrs.frozen(eq=False, slots=False)
 class UnionShape(Shape):
-    """A union. Its data is `{"|name": data}`, except that of None and of the bare member."""
+    """The shape of a union, whose data is `{"|name": data}`; None and `bare` have no such tag."""
 
     members: Mapping[str, Shape] = {}
     bare: str | None = None
-    """The member whose data has no tag."""
+    """The name of the union member whose data is stored without a tag, if there is one."""
     pending: Sequence[str] = ()
-    """Mark: the members that cannot be written yet."""
+    """The members that this code adds to the stored type; writing them fails until a deploy."""
 
     def inner(self) -> Iterable[Shape]:
         """Return the shapes of the members."""
         return self.members.values()
 
     def children(self, data: Any) -> list[Child]:
-        """Return the member that the data holds, unless it is None or unknown."""
+        """Return a list with the union member that `data` holds; empty for None or a new member."""
         name, data = member_in(data, self.bare)
         member = None if name is None else self.members.get(name)
         return [(name, member, data)] if member else []
 
     def resolve(self, data: Any) -> tuple[Shape, Any]:
-        """Return the member that the data holds; for None, the union itself."""
+        """Return the shape and data of the member that `data` holds; for None, the union itself."""
         if data is None:
             return self, None
         name, data = member_in(data, self.bare)
@@ -155,13 +169,14 @@ class UnionShape(Shape):
 
 @attrs.frozen(eq=False, slots=False)
 class RecordShape(Shape):
-    """A record, pydantic model, named tuple or typed dict. Fields have their stored names."""
+    """The shape of a record, pydantic model, named tuple or typed dict, with stored field names."""
 
     fields: Mapping[str, Shape] = {}
     compared: Mapping[str, bool] = {}
-    """The fields that `==` compares, each with whether it applies a function first."""
+    """The fields that `==` compares, each with whether attrs applies a key function to it first."""
     fills: Mapping[str, Any] = {}
-    """The data for the fields that are missing from values that were stored before them."""
+    """The encoded default of each added field, for the values that were stored before it existed.
+    """
     optional: Sequence[str] = ()
     unset: bool = False
     """Whether the data lists its unset fields, as that of a pydantic model does."""
@@ -172,24 +187,24 @@ class RecordShape(Shape):
     carried: Sequence[str] = ()
     """In the signature of a timer or task, the fields that the scheduling code did not have."""
     pending: Sequence[str] = ()
-    """Mark: the fields that cannot be written yet."""
+    """The fields that this code adds to the stored type; only their defaults can be written yet."""
     required: Sequence[str] = ()
-    """Mark: the optional fields that the stored type still requires."""
+    """The fields that are optional in this code, but that the stored type still requires."""
     unknown: Mapping[str, str] = {}
-    """Mark: the annotation of each stored field that the class, or the caller, does not have."""
+    """The annotation of each stored field that this code's class, or an older caller, lacks."""
     unknown_shapes: Mapping[str, StoredShape] = {}
-    """Mark: the shapes of those that the class does not have."""
+    """The shape of each stored field that this code's class lacks."""
     needed: Sequence[str] = ()
-    """Mark: the unknown fields that have no default."""
+    """The stored fields that this code's class lacks, and that have no default."""
     is_key: bool = False
-    """Mark: the record has unknown fields, and is a part of a key."""
+    """Whether the record is a part of a key, and has stored fields that this code's class lacks."""
 
     def inner(self) -> Iterable[Shape]:
         """Return the shapes of the fields."""
         return self.fields.values()
 
     def children(self, data: Any) -> list[Child]:
-        """Return the fields in alphabetical order, with the fills for those that are missing."""
+        """Return the fields in alphabetical order; a missing field gets its stored default."""
         known = {} if data is None else {**self.fills, **data}
         return [(key, one, known[key]) for key, one in self.fields.items() if key in known]
 
@@ -205,7 +220,7 @@ def closure(start: Any, parts_of: Callable[[Any], Iterable[Any]]) -> list[Any]:
 
 
 def member_in(data: Any, bare: str | None) -> tuple[str | None, Any]:
-    """Return the name and the data of the member in a union's data; None has no name."""
+    """Split a union's data into the member's name and its data; for None, the name is None."""
     if type(data) is dict and len(data) == 1 and str(tag := next(iter(data)))[:1] == "|":
         return tag[1:], data[tag]
     return None if data is None else bare, data
@@ -223,7 +238,11 @@ def _annotation(shape: Shape, within: tuple[Shape, ...]) -> str:
 
 
 def _class_for(stored: StoredShape) -> type[Shape]:
-    """Choose by the keys where possible, so that a kind from a later release can be read, too."""
+    """Return the class of node for a stored shape.
+
+    The choice is by the shape's keys where possible, so that a kind from a later release is read
+    too.
+    """
     if "parts" in stored:
         return CollectionShape
     if stored["kind"] in ("union", BARE):
@@ -243,7 +262,7 @@ def _converted(cls: type[Shape], key: str, value: Any, convert: Callable[[Any], 
 
 
 def parse_shape(stored: StoredShape) -> Shape:
-    """Return the nodes of a stored shape."""
+    """Parse the stored form of a shape, and return the root of its `Shape` nodes."""
     definitions = stored["definitions"] if stored["kind"] == "recursive" else []
     targets = [Shape.placeholder() for _ in definitions]
 

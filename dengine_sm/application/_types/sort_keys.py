@@ -1,7 +1,8 @@
 """Sort keys: bytes that compare as their values do. No sort key is a prefix of another.
 
-They are stored, so they depend on the value alone. Kinds sort in this order: None, numbers, text,
-bytes, datetimes, dates, times, durations, UUIDs, enum members (by name; see `enums.py`), tuples.
+Sort keys are stored, so each depends on its value alone. Kinds sort in this order: None, numbers,
+text, bytes, datetimes, dates, times, durations, UUIDs, enum members (by name; see `enums.py`),
+tuples.
 """
 
 from __future__ import annotations
@@ -22,13 +23,15 @@ from dengine_sm.application._types.scalars import EPOCH
 
 SORTABLE = (NoneType, int, float, Decimal, str, bytes, date, time, timedelta, UUID, Enum, tuple)
 TUPLE = b"\x50"
-"""The first byte of a tuple; the keys of its items follow, and a zero byte."""
+"""The first byte of a tuple's sort key. The sort keys of its items follow, and then a zero byte."""
 
 _MICROSECOND = timedelta(microseconds=1)
 _INVERTED = bytes(range(255, -1, -1))
 _SHORT_INTEGER = 10**30
 _KEPT_INTEGERS = 4096
-"""The leading parts of tuple keys are mostly small numbers, which many rows share."""
+"""The sort keys of integers below this limit are cached, because the leading parts of tuple keys
+are mostly small numbers, which many rows share.
+"""
 _BIAS = 1 << 31
 _SHORT_STARTS = [b"\x14" + (_BIAS + digits).to_bytes(4) for digits in range(31)]
 """How the sort key of a short positive integer begins, by the number of its digits."""
@@ -38,7 +41,7 @@ _LEAF = re.compile(
     re.DOTALL,
 )
 _WRAPPERS = b"\x30\x31\x32\x33\x40"
-"""The first bytes that are followed by another sort key."""
+"""The first bytes of the sort keys that wrap another sort key: those of times and enum members."""
 _FIRST_BYTES: tuple[tuple[Any, bytes], ...] = (
     (int | float | Decimal, b"\x11\x12\x13\x14\x15\x16"),
     *((str, b"\x20"), (bytes, b"\x21"), (datetime, b"\x30"), (date, b"\x31")),
@@ -55,11 +58,11 @@ class Member:
 
     names: str | tuple[Any, ...]
     of: str = ""
-    """The stored name of its class."""
+    """The stored name of the member's enum class."""
 
     @classmethod
     def for_(cls, member: Enum, of: str) -> Member:
-        """Return the stand-in for a member, given the stored name of its class."""
+        """Return the `Member` for an enum member, given the stored name of its class."""
         return cls(_names_in(member) if isinstance(member, Flag) else member.name, of)
 
 
@@ -94,7 +97,7 @@ def sort_key(value: Any) -> bytes:
 
 
 class _PartKeys(dict[int | str, bytes]):
-    """The sort keys of integers and text; those of small integers are kept."""
+    """Maps an integer or text to its sort key, and caches the sort keys of small integers."""
 
     def __missing__(self, part: int | str) -> bytes:
         key = sort_key(part)
@@ -130,7 +133,7 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
 
 @lru_cache(256)
 def first_bytes(cls: type) -> bytes:
-    """Return the possible first bytes of the sort keys that are comparable with a class."""
+    """Return the bytes with which a sort key may begin if its value is comparable with `cls`."""
     found = next((first for base, first in _FIRST_BYTES if issubclass(cls, base)), b"")
     return found + b"\x40" * issubclass(cls, Enum)
 
@@ -141,7 +144,7 @@ def joined(parsed: Parsed) -> bytes:
 
 
 def _names_in(flags: Flag) -> tuple[Any, ...]:
-    """Return the bits without a name as a number, and the names of the others."""
+    """Return a flag's unnamed bits as one number, followed by the names of its other bits."""
     return flags.value & ~sum(one.value for one in flags), *sorted(str(one.name) for one in flags)
 
 

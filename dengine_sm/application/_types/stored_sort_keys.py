@@ -26,13 +26,16 @@ from dengine_sm.application._types.widening import widened
 
 _SCALARS = {cls.__name__: codec for cls, codec in SCALARS.items()}
 _DEEPEST = 10
-"""The depth at which a search stops; no sortable type is nested this deeply."""
+"""The depth at which the search for named tuples stops; no sortable type is nested this deeply."""
 SEVERAL = ("list of any", "set of any", "frozenset of any")
 """The kinds of fields for which an index has one entry per item."""
 
 
 def key_of(value: Any, values: SortValues) -> bytes:
-    """Return the sort key of a result of `sortable_at`."""
+    """Return the sort key of a value in which `Member` objects stand for enum members.
+
+    `sortable_at` returns such values, and `values` says what each enum member sorts as.
+    """
     return sort_key(_by_value(value, values) if values else value)
 
 
@@ -43,7 +46,10 @@ def _by_value(value: Any, values: SortValues) -> Any:
 
 
 def sortable_at(shape: Shape, data: Any, path: Sequence[str] = ()) -> Any:
-    """Return a sortable value for the part of some data at a path; None if it is missing."""
+    """Return the field at `path` in encoded data as a sortable value; None if it is missing.
+
+    No class of the application is needed: an enum member becomes a `Member`.
+    """
     shape, data = shape.resolve(data)
     if shape.kind == "JSON":
         data = data["j"] if type(data) is dict else data
@@ -85,7 +91,10 @@ def _sortable(shape: Shape, data: Any) -> Any:
 
 @attrs.frozen
 class Tuples:
-    """The named tuples within a sort key, and the plain tuples that lead to them."""
+    """Describes a tuple in a sort key that is, or contains, a named tuple.
+
+    With two such descriptions, `refit` converts a sort key between two versions of a named tuple.
+    """
 
     parts: tuple[Tuples | None, ...]
     names: tuple[str, ...] = ()
@@ -95,11 +104,15 @@ class Tuples:
     """The sort keys of the defaults of fields that were added."""
     name: str = attrs.field(default="", eq=False)
     is_ambiguous: bool = False
-    """The parts are the members of a union, and a sort key does not tell which one it has."""
+    """Whether `parts` are the members of a union, of which a sort key does not tell which it holds.
+    """
 
     @classmethod
     def at(cls, shape: Shape, paths: Sequence[Sequence[str]], values: SortValues) -> Tuples | None:
-        """Return the tuples in the sort keys of some fields, or without paths of whole values."""
+        """Describe the tuples in the sort keys of the fields at `paths`, or else of whole values.
+
+        The result is None if these sort keys have no named tuple.
+        """
         parts = tuple(cls._among([*shapes_at(shape, path)], values) for path in paths or [()])
         return cls(parts) if len(parts) > 1 and any(parts) else parts[0]
 
@@ -119,11 +132,12 @@ class Tuples:
         return found[0] if len({*found}) == 1 else cls(tuple(found), is_ambiguous=True)
 
     def refit(self, key: Parsed, source: Tuples | None) -> Parsed:
-        """Convert a sort key whose named tuples have other fields to this form.
+        """Convert a sort key whose named tuples have other fields to the fields described here.
 
         Args:
             key: the parsed sort key.
-            source: its form; None if it was this one, before fields were added.
+            source: describes the tuples in `key`. None means that they are those described here,
+                but from before fields were added.
         """
         if isinstance(key, bytes) or self.is_ambiguous or (source and source.is_ambiguous):
             return key
@@ -134,7 +148,8 @@ class Tuples:
         for at, (name, item) in enumerate(zip(names, key, strict=True)):
             if name in self.names:
                 items[name] = self._part(self.names.index(name), at, item, source)
-            elif source and item != source.fills.get(name):  # pending, so no key has it
+            # The field is not deployed yet, so this value must match no stored key.
+            elif source and item != source.fills.get(name):
                 items[name] = item
         ordered = [items.pop(name) for name in self.names if name in items]
         return [*ordered, *items.values()]
@@ -163,7 +178,10 @@ def _fills_of(shape: RecordShape, values: SortValues) -> dict[str, Parsed]:
 
 
 def shapes_at(shape: Shape, path: Sequence[str]) -> Iterator[Shape]:
-    """Yield the shape of a field in each member of the unions on its path."""
+    """Yield the shapes that the field at `path` may have, one for each member of a union.
+
+    For a list or set, the shape of its items is yielded.
+    """
     if isinstance(shape, UnionShape) or (not path and shape.kind in SEVERAL):
         for part in shape.inner():
             yield from shapes_at(part, path)

@@ -32,14 +32,17 @@ from dengine_sm.application._types.secret import has_secret
 from dengine_sm.application._types.shapes import RecordShape, Shape, serialize_shape
 
 _DERIVES = "+"
-"""Key in the data of a record whose post-init method sets attributes that are no fields."""
+"""The key that marks a record's data if its post-init method sets attributes that are no fields.
+Decoding then runs that method again.
+"""
 
 
 class Structure(Type):
-    """A value that is stored by the names of its fields.
+    """The type of values that are stored by the names of their fields.
 
-    Shapes and data have the stored names of the fields, values their present ones.
-    The types of the fields are set later, by `complete`, because they may lead back to this one.
+    Shapes and encoded data use the stored names of the fields, and Python values use the names in
+    the class. The types of the fields are set later, by `complete`, because they may refer back to
+    this type.
     """
 
     def __init__(self, hint: Any, names: Mapping[str, Any]) -> None:
@@ -50,7 +53,9 @@ class Structure(Type):
         self.optional: frozenset[str] = frozenset()
         """The attributes that a value may lack."""
         self.annotations = self._read(names)
-        """Of all that is stored: the fields, and a model's private attributes and extra fields."""
+        """The annotation of each stored attribute: the fields, and a model's private attributes and
+        extra fields.
+        """
         self._defaults: dict[str, Any] = {}
         extras = self._extras(names)
         self.keys = {name: stored_name(extras.get(name), name) for name in self.annotations}
@@ -59,7 +64,9 @@ class Structure(Type):
         self.secrets = [key for name, key in self.keys.items() if has_secret(extras.get(name))]
         """The stored names of the fields that `Secret` marks."""
         self.exclusions = records.exclusions_of(self.cls, extras)
-        """Outside of pydantic's classes: for each marked field, whether results omit a value."""
+        """For each field with `exclude` or `exclude_if`, the function that tells whether results
+        omit its value. This is empty for pydantic's own classes.
+        """
         dropped = getattr(self.cls, "__dropped__", ())
         self.dropped = frozenset([dropped] if isinstance(dropped, str) else dropped)
         """The stored names of fields that were removed."""
@@ -67,7 +74,7 @@ class Structure(Type):
             raise TypeError(f"{self.name}.{min(declared)}: is dropped, and still declared")
 
     def complete(self, attributes: dict[str, Type]) -> None:
-        """Set the types of `annotations`."""
+        """Set the type of each attribute in `annotations`, which completes this type."""
         self.attributes = attributes
         self.fields = {name: one for name, one in attributes.items() if self._is_field(name)}
         self.parts = [*attributes.values()]
@@ -85,15 +92,15 @@ class Structure(Type):
         }
 
     def construct(self, values: dict[str, Any]) -> Any:
-        """Return a new value of some fields, with defaults and after its validators."""
+        """Make and validate a value from the given fields, with defaults for the others."""
         return self.cls(**values)
 
     def default_of(self, name: str) -> Any:
-        """Return what a new value gets for an attribute; raise TypeError if there is nothing."""
+        """Return the default value of an attribute; raise TypeError if it has none."""
         raise TypeError(f"{self.name}.{name} has no default")
 
     def encoded_default(self, name: str) -> Any:
-        """Return the data of a default. A factory runs once, so all steps of a deploy agree."""
+        """Return a field's encoded default; a factory runs once, so all steps of a deploy agree."""
         if name not in self._defaults:
             self._defaults.setdefault(name, self._new_default(name))
         return self._defaults[name]
@@ -159,14 +166,18 @@ class Structure(Type):
                 merge.code_warnings.append((WarningKind.OMITTED_KEY, at))
         loosened = sorted(stored.fields.keys() & {*own.optional} - {*stored.optional})
         merge.changes += [Change("widen", place, f"makes {key} optional") for key in loosened]
-        # A new field can lead back to `own`, and the values in it need the same fills and marks.
+        # A new field's type can refer back to `own`, so `own` is changed in place: the nested
+        # records need the same defaults and marks.
         own.become(attrs.evolve(shape, fields=fields, fills=fills, pending=pending))
         return attrs.evolve(own, required=loosened if merge.is_pending else ())
 
     def _with_missing(
         self, own: RecordShape, stored: RecordShape, place: str, merge: Merge
     ) -> RecordShape:
-        """Note the stored fields that the class does not have, as `unknown` or as `dropped`."""
+        """Return the class's shape `own`, with the stored fields that the class lacks noted in it.
+
+        Each such field becomes `unknown`, so that its data is kept, or else `dropped`.
+        """
         missing = sorted(stored.fields.keys() - own.fields.keys())
         for key in missing:
             if key in stored.carried:
@@ -233,17 +244,18 @@ class Structure(Type):
     def _decoded(
         self, data: Any, codecs: Mapping[str, Codec], shape: RecordShape, *marks: str
     ) -> dict[str, Any]:
-        """Return the attributes, with fills and defaults for those that the data lacks."""
+        """Decode the attributes of a value; one that the data lacks gets its default."""
         if type(data) is not dict:
             raise TypeError(f"expected {self.name}, observed {data!r:.80}")
-        if shape.dropped:  # a new field may have the name of one
+        if shape.dropped:  # a new field may have the name of a dropped one
             data = {key: one for key, one in data.items() if key not in shape.dropped}
         if extra := data.keys() - shape.fields.keys():
             extra -= {*marks, *self.dropped, *([UNSET] if self.kind == "record" else [])}
             if not generated.is_names(data.get(UNSET, [])):  # a dataclass may have been a model
                 extra.add(UNSET)
             for key in extra.intersection(shape.unknown):
-                # Two keys that differ only in such a field would look like one.
+                # A key with a value in an unknown field is refused, because two keys that differ
+                # only in that field would look like one.
                 if not shape.is_key or data[key] == shape.fills.get(key):
                     extra.remove(key)
             self._refuse_unknown(extra)
@@ -255,7 +267,7 @@ class Structure(Type):
         }
 
     def _noted(self, record: Any, data: dict[str, Any], codec: Codec) -> Any:
-        """Return a decoded record, and report it if it is an argument with missing fields."""
+        """Return a decoded record, and add it to `INCOMPLETE` if an argument lacks fields."""
         if (found := INCOMPLETE.get()) is not None:
             required = {key for name, key in self.keys.items() if name not in self.optional}
             if missing := required - data.keys():
@@ -294,7 +306,7 @@ class Structure(Type):
 
 
 def _identify_any(value: Any) -> Any:
-    """Identify what the `eq` function of an attrs field returns, alike in every process."""
+    """Return data that identifies a result of an attrs field's `eq` function in every process."""
     if isinstance(value, tuple | list):
         return [*map(_identify_any, value)]
     if isinstance(value, set | frozenset):
@@ -306,7 +318,7 @@ def _identify_any(value: Any) -> Any:
 
 
 class Record(Structure):
-    """An attrs class or dataclass."""
+    """The type of an attrs class or dataclass."""
 
     kind = "record"
 
@@ -318,7 +330,7 @@ class Record(Structure):
         return {name: annotation for name, _, annotation in declared}
 
     def construct(self, values: dict[str, Any]) -> Any:
-        """Call the constructor; fields that it does not take are left to it."""
+        """Call the constructor, with only those of the values that it takes as arguments."""
         arguments = self.arguments
         return self.cls(**{arguments[name]: values[name] for name in values if name in arguments})
 
@@ -331,7 +343,11 @@ class Record(Structure):
         return name in self.arguments and not records.has_default(self.cls, name)
 
     def without_unknown(self, data: dict[str, Any]) -> dict[str, Any]:
-        """Also have the post-init method run: one of its attributes may have become a field."""
+        """Return data from newer code without the fields that the class lacks.
+
+        If a field is removed, the data is marked so that decoding runs the post-init method: newer
+        code may have turned one of that method's attributes into a field.
+        """
         known = super().without_unknown(data)
         may_derive = data.keys() - known.keys() - {UNSET} and records.post_init_of(self.cls)
         return {**known, _DERIVES: 1} if may_derive else known
@@ -341,7 +357,7 @@ class Record(Structure):
 
     def _contents(self) -> Contents:
         cls, names, rebuild = self.cls, self.attributes, None
-        if records.post_init_of(cls) is None:  # it may set attributes that are no fields
+        if records.post_init_of(cls) is None:  # a post-init method may set other attributes
             rebuild = generated.record_rebuilder(cls, names, caches_hash=records.caches_hash(cls))
         return Contents(*generated.record_contents(names), len(names), rebuild)
 
@@ -378,9 +394,12 @@ class Record(Structure):
 
         def decode(data: Any) -> Any:
             values = self._decoded(data, codecs, shape, _DERIVES)
-            if data.get(_DERIVES, 1) != 1:  # a call is logged as it came
+            # Refuse any other value, because a call is logged exactly as it was sent.
+            if data.get(_DERIVES, 1) != 1:
                 raise TypeError(f"{self.name} has no field {_DERIVES!r}")
-            # Code that wrote a field which this class lacks had no attribute of that name to mark.
+            # The post-init method also runs if the data has a field that this class lacks. The
+            # method may set an attribute of that name, and the writer, for which it was a field,
+            # has not added `_DERIVES`.
             if _DERIVES not in data and not (may_derive and data.keys() - known):
                 return self._noted(build(values), data, own)
             record = build(deepcopy(values) if self.is_mutable else values)
@@ -405,7 +424,10 @@ def _is_cache(cls: type, name: str) -> bool:
 
 
 class Model(Structure):
-    """A pydantic model. It is stored as a record, so that a dataclass can become one."""
+    """The type of a pydantic model.
+
+    A model is stored in the same form as a dataclass, so that a dataclass can become a model.
+    """
 
     kind = "record"
     _is_exact = False
@@ -425,7 +447,7 @@ class Model(Structure):
         return annotations
 
     def construct(self, values: dict[str, Any]) -> Any:
-        """Validate fields by their names."""
+        """Make a model from fields that are given by their names, and run its validators."""
         return pydantic_support.validated(self.cls, values)
 
     def default_of(self, name: str) -> Any:
@@ -435,7 +457,7 @@ class Model(Structure):
         if not self._is_field(name):
             return pydantic_support.private_default(self.cls.__private_attributes__[name])
         if not self.is_required(name):
-            with suppress(ValueError):  # its factory takes the other fields
+            with suppress(ValueError):  # raised if the default factory takes the other fields
                 return self.cls.__pydantic_fields__[name].get_default(call_default_factory=True)
         raise TypeError(f"{self.name}.{name} has no default that stands by itself")
 
@@ -486,7 +508,7 @@ class Model(Structure):
             unset = data.get(UNSET, [])
             unset = [name for name in fields if keys[name] in unset or keys[name] not in data]
             extra: Any = values.get(pydantic_support.EXTRA)
-            for name in fields & extra.keys() if extra else ():  # the key has become a field
+            for name in fields & extra.keys() if extra else ():  # an extra key has become a field
                 if name in unset:
                     try:
                         values[name] = pydantic_support.field_value(cls, name, extra[name])
@@ -513,7 +535,7 @@ class Model(Structure):
 
 
 class NamedItems(Structure):
-    """A `NamedTuple`. As a key it equals the plain tuple."""
+    """The type of a `NamedTuple`, which as a key equals the plain tuple."""
 
     kind = "named tuple"
 
@@ -571,7 +593,7 @@ class NamedItems(Structure):
 
 
 class TypedKeys(Structure):
-    """A `TypedDict`."""
+    """The type of a `TypedDict`."""
 
     kind = "typed dict"
     _is_mutable = True
@@ -579,9 +601,9 @@ class TypedKeys(Structure):
     def _read(self, names: Mapping[str, Any]) -> dict[str, Any]:
         self.classes = frozenset([dict])
         hints = hints_of(self.hint, names, include_extras=True)
-        if tags := [name for name in hints if name.startswith("|")]:  # as those of a union
+        if tags := [name for name in hints if name.startswith("|")]:  # like a union's tag
             raise TypeError(f"{self.name} cannot be stored: its key {tags[0]!r} begins with |")
-        # The class does not see qualifiers in annotations that are text.
+        # `__optional_keys__` misses `Required` and `NotRequired` in annotations that are strings.
         marks = {name: unqualified(hint)[1] for name, hint in hints.items()}
         self.optional = frozenset(
             name
@@ -592,7 +614,7 @@ class TypedKeys(Structure):
         return hints_of(self.hint, names)
 
     def construct(self, values: dict[str, Any]) -> Any:
-        """Return the values, if none is missing."""
+        """Return the dict of values; raise TypeError if a required key is missing."""
         if missing := self.fields.keys() - values.keys() - self.optional:
             raise TypeError(f"{self.name} lacks the field {min(missing)!r}")
         return values
@@ -609,7 +631,7 @@ class TypedKeys(Structure):
 
 
 def structure_for(cls: type) -> type[Structure] | None:
-    """Return the kind of a class with named fields."""
+    """Return the subclass of `Structure` for a class with named fields; None for another class."""
     if records.has_fields(cls):
         return Record
     if pydantic_support.is_model(cls):

@@ -1,9 +1,10 @@
 """Preserves the record fields that older code does not know when it rewrites a value.
 
-A record that the command has read keeps its own unknown fields. A newly built record gets those of
-the record that it replaces, as under SQL's UPDATE. The functions here work on decoded CBOR, with a
-shape that a pending merge has marked. `copies.py` fails a command if these rules have
-not kept a value. A field that the class has, and only the caller does not, is stored as it is.
+A record that the command has read keeps its own unknown fields. A newly built record gets the
+unknown fields of the record that it replaces, as under SQL's UPDATE. The functions here work on
+decoded CBOR, with a shape in which a pending merge has marked the unknown fields. `copies.py` fails
+a command if these rules have not kept a value. A field that the class has, and only the caller does
+not, is stored as it is.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from dengine_sm.application._types.structures import UNSET
 
 
 def kept(shape: Shape, new: Any, old: Any) -> Any:
-    """Return new data with the unknown fields of the data that it replaces, which may be None.
+    """Return the data `new`, with the fields that only newer code knows taken over from `old`.
+
+    `old` is the data that `new` replaces, or None. A record that the command has read keeps its own
+    unknown fields instead.
 
     Raises:
         NotInForceError: a new record omits a field that is about to be dropped and has no default.
@@ -85,10 +89,10 @@ def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None)
 def kept_items(
     shape: Shape, new: list[Any], old: list[Any], *, is_ordered: bool = False
 ) -> list[Any]:
-    """Do what `kept` does for the items of a list or set.
+    """Return the new items of a list or set, with the unknown fields of the items they replace.
 
-    Items can move, so position is no identity. A new record replaces an old one only if their
-    known fields are equal, and no other item on either side has the same.
+    Items can move, so a position does not identify one. A new record replaces an old one only if
+    their known fields are equal, and no other new or old item has the same known fields.
     """
     new_keys, old_keys = ([repr(known_in(shape, one)) for one in items] for items in (new, old))
     counts = Counter(new_keys + old_keys)
@@ -102,7 +106,10 @@ def kept_items(
 
 
 def note_replaced(shape: Shape, new: list[Any], old: list[Any]) -> None:
-    """Note items that take the places of others, without getting their unknown fields."""
+    """Note the constructed items of an assigned container that replace stored items.
+
+    They do not get the unknown fields of the stored items, so the command may lose their values.
+    """
     if origins := ORIGINS.get():
         moved = {repr(known_in(shape, one)) for one in new if not _is_built(shape, one)}
         for one, was in zip(new, old, strict=True):
@@ -111,7 +118,10 @@ def note_replaced(shape: Shape, new: list[Any], old: list[Any]) -> None:
 
 
 def _is_built(shape: Shape, data: Any) -> bool:
-    """Tell whether the outermost records with unknown fields in some data include an unread one."""
+    """Tell whether data has a record with unknown fields that the command has not read.
+
+    Records that are nested within another record with unknown fields do not count.
+    """
     if isinstance(shape, RecordShape) and shape.unknown and data is not None:
         return bool(data.get(ORIGIN, -1) < 0)
     return any(_is_built(part, inner) for _, part, inner in shape.children(data))

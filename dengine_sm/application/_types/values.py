@@ -56,7 +56,9 @@ __all__ = [
 ]
 
 _MOST_VARIANTS = 64
-"""Of one generic class or alias within a type; `Nest[list[T]]` in `Nest[T]` has no end."""
+"""The most variants of one generic class or alias within a type. The limit stops a definition
+without an end, such as `Nest[list[T]]` within `Nest[T]`.
+"""
 
 
 def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
@@ -118,7 +120,11 @@ def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
 
 
 def _require_hashable_keys(type_: Type) -> None:
-    """Refuse a key that could be written with a tuple in it, and not be read back with a list."""
+    """Refuse an abstract collection such as `Sequence` in a dict's keys or a set's items.
+
+    A key could be written with a tuple in that place, but would be read back with an unhashable
+    list.
+    """
     for one in type_.reachable():
         if isinstance(one, Collection) and one.cls in (dict, set, frozenset):
             for part in one.parts[0].reachable():
@@ -130,22 +136,26 @@ def _require_hashable_keys(type_: Type) -> None:
 
 
 class _Reader:
-    """Makes the types of one annotation. Parts come later, so that they can refer to the whole."""
+    """Makes the `Type` of one annotation.
+
+    The parts of a class or collection are read later, from the queue `later`, so that they can
+    refer back to the whole.
+    """
 
     def __init__(self, names: Mapping[str, Any]) -> None:
         self.names = names
         self.later: deque[Callable[[], None]] = deque()
         self.place = ""
-        """The field that is being read."""
+        """The field whose annotation is being read, as `Class.field`, for messages."""
         self.problems: list[str] = []
         self._model: Any = None
-        """The pydantic model that has this field, if any."""
-        self._known: list[tuple[Any, Type]] = []  # the metadata of a hint may be unhashable
+        """The pydantic model whose field is being read, if any."""
+        self._known: list[tuple[Any, Type]] = []  # no dict, since a hint may be unhashable
         self._variants = Counter[Any]()
 
     @contextmanager
     def noting_problems(self) -> Iterator[None]:
-        """Go on after a field that cannot be stored, so that all of them are reported together."""
+        """Add a block's TypeError to `problems`, so that all bad fields are reported together."""
         try:
             yield
         except TypeError as exc:
@@ -190,7 +200,7 @@ class _Reader:
         if issubclass(cls, Enum):
             members = {name: one for name, one in cls.__members__.items() if one.name == name}
             if self._model and self._model.model_config.get("use_enum_values"):
-                # A default stays a member.
+                # Pydantic replaces members by their values, but leaves a default as a member.
                 return _literal([*(one.value for one in members.values()), *members.values()])
             return Choice("flag" if issubclass(cls, Flag) else "enum", cls.__name__, members, cls)
         if kind := structure_for(cls):
@@ -200,7 +210,7 @@ class _Reader:
         return None
 
     def _once(self, hint: Any, make: Callable[[], Type]) -> Type:
-        """Return the same type for each use of a class or alias."""
+        """Return the type of a class or alias, and call `make` only at its first use."""
         for known, type_ in self._known:
             if known == hint:
                 return type_
@@ -249,10 +259,10 @@ class _Reader:
         for hint in (unqualified(hint)[0] for hint in hints):
             part, is_new_type = self.read(hint), hasattr(hint, "__supertype__")
             found = [(hint, part)]
-            if isinstance(part, OneOf) and not is_new_type:  # of an alias
+            if isinstance(part, OneOf) and not is_new_type:  # an alias of a union
                 found = [*zip(part.annotations, part.parts, strict=True)]
             members += [one for one in found if all(one[0] != known for known, _ in members)]
-        if any(isinstance(part, Document) for _, part in members):  # it includes None
+        if any(isinstance(part, Document) for _, part in members):  # JSON includes None
             members = [(hint, part) for hint, part in members if hint is not NoneType]
         if len(members) == 1:
             return members[0][1]
@@ -270,7 +280,7 @@ def _literal_name(choice: Any) -> str:
 
 @lru_cache(4096)
 def call_codec(type_: Type) -> Codec:
-    """Return the codec of an argument or result, for which nothing is stored."""
+    """Return the codec for an argument or result, which follows the type's own shape."""
     return type_.codec_for(type_.graph({}))
 
 

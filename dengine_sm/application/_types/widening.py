@@ -24,7 +24,7 @@ _LONGEST_DIGITS = 4000
 
 
 def is_narrower(shape: Shape, kind: str) -> bool:
-    """Tell whether a kind of scalar has an equal for each value of a shape."""
+    """Tell whether each value of `shape` equals some value of the scalar kind `kind`."""
     if not isinstance(shape, ChoiceShape) or shape.kind != "literal":
         return kind in _WIDER.get(shape.value_kind, ())
     names = {type(one).__name__ for one in _choices(shape)}
@@ -34,12 +34,12 @@ def is_narrower(shape: Shape, kind: str) -> bool:
 def _choices(literal: ChoiceShape) -> list[Any]:
     try:
         return [*map(literal_eval, literal.members)]
-    except (ValueError, SyntaxError):  # it has a member of an enum
+    except (ValueError, SyntaxError):  # the `Literal` has a member of an enum
         return [...]
 
 
 def widened(kind: str, data: Any) -> Any:
-    """Return the data of a narrower type as that of a wider one."""
+    """Convert stored data of a narrower type, such as an `int`, to data for the wider `kind`."""
     if type(data) not in (int, bool) or kind == "bool":
         return data
     with suppress(OverflowError):
@@ -49,7 +49,7 @@ def widened(kind: str, data: Any) -> Any:
 
 
 def narrowed(shape: Shape, value: Any) -> Any:
-    """Return the data of the value of a narrower shape that equals a value; or raise TypeError."""
+    """Return the value of the narrower `shape` that equals `value`, or raise TypeError."""
     kind, candidates = shape.value_kind, list[Any]()
     if isinstance(shape, ChoiceShape) and kind == "literal":
         candidates = _choices(shape)
@@ -65,11 +65,12 @@ def narrowed(shape: Shape, value: Any) -> Any:
 
 
 def adapted(codec: Codec, shape: ScalarShape, refuse: Callable[[str], Exception]) -> Codec:
-    """Return the codec of a scalar or `Literal` for rows whose type is another one.
+    """Adapt the codec of a scalar or `Literal` to rows that hold a wider or narrower type.
 
     Args:
-        codec: of the type itself.
-        shape: with `wide` if the stored type is wider, and `narrow` while it is still narrower.
+        codec: the codec of the code's own type.
+        shape: the merged shape. It has `wide` if the stored type is wider, and `narrow` while the
+            stored type is still narrower.
         refuse: makes the error for a value that the stored type lacks.
     """
 
@@ -82,7 +83,8 @@ def adapted(codec: Codec, shape: ScalarShape, refuse: Callable[[str], Exception]
         codec.encode(value)
         with suppress(TypeError):
             data = narrowed(shape.narrow, value)
-            if type(value) is not Decimal or str(value) == str(int(data)):  # not 5.00
+            # 5.00 would lose its zeros
+            if type(value) is not Decimal or str(value) == str(int(data)):
                 return data
         raise refuse(f"a {shape.name} where the stored type is {shape.narrow.name}")
 

@@ -17,7 +17,7 @@ from dengine_sm.application._types.widening import narrowed
 
 
 def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
-    """Return data with each direct part changed, as far as it has the form of the type."""
+    """Apply `change` to each direct part of encoded data, if the data has the type's form."""
     if isinstance(type_, OneOf):
         name, inner = member_in(data, type_.only)
         if name not in type_.members:
@@ -53,7 +53,7 @@ def fitted(type_: Type, data: Any) -> Any:
 def _defaults_of(type_: Structure) -> dict[str, Any]:
     defaults = {}
     for name, key in type_.keys.items():
-        with suppress(Exception):  # it has none, or its factory raises
+        with suppress(Exception):  # the field has no default, or its factory raises
             defaults[key] = type_.encoded_default(name)
     return defaults
 
@@ -64,7 +64,7 @@ def without_zones(type_: Type, data: Any) -> Any:
 
 
 def without_defaults(type_: Type, data: Any) -> Any:
-    """Return an argument's data without zone names and without fields that have their default."""
+    """Return an argument's data without the names of time zones, and without default values."""
     if type_.kind == "datetime":
         return without_zone(data)
     if isinstance(type_, Structure) and type(data) is dict:

@@ -1,4 +1,4 @@
-"""The IANA names of time zones, also of those from pytz and dateutil, which are never imported."""
+"""Finds the IANA name of a time zone, also for pytz and dateutil, without importing these."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dengine_sm.application._code_warnings import WarningKind, warn
 from dengine_sm.application._types.misfits import IS_REPLAYING
 
 FIXED: set[type] = {timezone}
-"""The classes of fixed offsets that have been seen."""
+"""The time zone classes that are known to be fixed offsets; `name_of` adds those that it meets."""
 _FIXED_NAMES = {
     "pydantic_core": ("TzInfo",),
     "dateutil": ("tzutc", "tzoffset"),
@@ -24,7 +24,7 @@ _FILE_IN_REPR = re.compile(r"name='([^']+)'")
 
 
 def name_of(value: datetime, offset: timedelta) -> str:
-    """Return the name to store with an aware datetime; nothing if only its offset is kept.
+    """Return the zone name to store with an aware datetime, or "" if only its offset is kept.
 
     Raises:
         StrictError: a zone with summer time is lost, and the machine is strict.
@@ -41,19 +41,19 @@ def name_of(value: datetime, offset: timedelta) -> str:
     named = _zone_named(_claimed_name(zone, library))
     if named and any(same.utcoffset() == offset for same in in_zone(value, named)):
         return named.key
-    # A zone of pytz is bound to one offset, so only its namesake shows the summer time.
+    # A pytz zone is bound to one offset, so only the `ZoneInfo` of its name shows summer time.
     if len({*_offsets_in(value.year, named or zone)}) > 1:
         warn(WarningKind.UNNAMED_ZONE, type(zone).__qualname__)
-    return key  # another host may know it
+    return key  # another host may know a zone of this name
 
 
 def in_zone(value: datetime, zone: tzinfo) -> Iterator[datetime]:
-    """Yield the same time of day in another zone, before and after the clocks go back."""
+    """Yield a datetime's wall-clock time in another zone, once with each value of `fold`."""
     return (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
 
 
 def _claimed_name(zone: tzinfo, library: str) -> str:
-    if isinstance(zone, ZoneInfo):  # from `from_file`, which shows its file only here
+    if isinstance(zone, ZoneInfo):  # made by `from_file`; only its `repr` names the file
         found = _FILE_IN_REPR.search(repr(zone))
         return _name_in(found[1]) if found else ""
     if library == "pytz":
