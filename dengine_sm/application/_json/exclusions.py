@@ -19,7 +19,7 @@ from dengine_sm.application._types.wire_compat import _mapped
 
 
 def without_excluded(type_: Type, value: Any) -> Any:
-    """Return a result for `json_of`; a record that loses a field becomes a `dict`."""
+    """Return a result without its excluded fields; a record that loses one becomes a `dict`."""
     if not _has_exclusions(type_):
         return value
     if isinstance(type_, OneOf):
@@ -52,7 +52,7 @@ def with_numbers(type_: Type, value: Any) -> Any:
 
 @lru_cache(1024)
 def _has_exclusions(type_: Type) -> bool:
-    if isinstance(type_, Structure) and is_pydantic(type_.cls):  # `json_of` asks pydantic
+    if isinstance(type_, Structure) and is_pydantic(type_.cls):  # pydantic omits them itself
         return False
     return any(isinstance(one, Structure) and one.exclusions for one in type_.reachable())
 

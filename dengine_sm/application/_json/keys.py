@@ -10,7 +10,7 @@ from dengine_sm.application._types.structures import Model, Structure
 
 
 def keys_of(type_: Structure) -> dict[str, str]:
-    """Return the key of each field in input."""
+    """Return the key that each field of a record has in JSON input: its alias, or its name."""
     keys = {name: name for name in type_.fields}
     if rules := rules_of(type_.cls):
         for name, field in rules.fields.items():
@@ -20,7 +20,11 @@ def keys_of(type_: Structure) -> dict[str, str]:
 
 @lru_cache(1024)
 def names_of(type_: Structure) -> dict[str, str]:
-    """Return the field of each key that input may have; the later kinds of keys win."""
+    """Map each key that JSON input may have to the name of the record's field.
+
+    If two fields claim one key, an input alias wins over a field's name, and a name over an alias
+    for output.
+    """
     names = {name: name for name in type_.fields}
     if rules := rules_of(type_.cls):
         fields = [(name, rules.fields[name]) for name in type_.fields if name in rules.fields]

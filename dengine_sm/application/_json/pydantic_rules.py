@@ -22,27 +22,29 @@ _FORMATS = {
     "ser_json_timedelta": ("timedelta",),
     "ser_json_temporal": ("timedelta", "datetime", "date", "time"),
 }
-"""Settings of a class, and the types whose form they choose."""
+"""For each pydantic setting that chooses a JSON format, the types that it applies to."""
 _DECLARATIONS = ("serialization_exclude", "serialization_exclude_if", "computed_fields")
 _NO_SCHEMAS = ("metadata", "default", "config", "expected", "members", "serialization")
 
 
 @attrs.frozen
 class Field:
-    """The rules of one field."""
+    """What a pydantic class declares about the JSON of one of its fields."""
 
     paths: list[Path]
-    """Where pydantic looks for it, in order."""
+    """The paths at which pydantic looks for the field in input, in order."""
     key: str
-    """In results."""
+    """The key of the field in results."""
     is_excluded: bool
     exclude_if: Callable[[Any], bool] | None
     is_serialized: bool
-    """Whether pydantic writes it. Otherwise it has the same form as outside of a model."""
+    """Whether pydantic has to write the field's JSON. Otherwise the field has the same form as a
+    value outside of a model.
+    """
 
 
 class Rules:
-    """The rules of one class. Models within it have their own."""
+    """What one pydantic class declares about its JSON; each model within it has its own `Rules`."""
 
     def __init__(self, cls: Any) -> None:
         self.cls, schema = cls, cls.__pydantic_core_schema__
@@ -56,7 +58,7 @@ class Rules:
         self.reads_any_key = any(one.info.mode != "after" for one in validators)
         self.is_root: bool = getattr(cls, "__pydantic_root_model__", False)
         self.is_serialized = False
-        """Whether pydantic writes the whole value."""
+        """Whether pydantic has to write the JSON of the whole value, as for a model serializer."""
         inner = self._fields_in(schema)
         fields = inner.get("fields", {})
         named = fields.items() if type(fields) is dict else [(one["name"], one) for one in fields]
@@ -70,10 +72,12 @@ class Rules:
         paths = {name: one.paths[0] for name, one in self.fields.items()}
         self.has_aliases = any(path != (name,) for name, path in paths.items())
         self.has_overlaps = self.has_aliases and _overlap(paths.values())
-        """Whether some values of the fields have no input by alias."""
+        """Whether the alias paths of the fields overlap, or count from the end of a list. Some
+        values of the fields then cannot be given by alias.
+        """
 
     def _fields_in(self, schema: Any) -> Any:
-        """Return the schema that lists the fields; an empty one for a root model."""
+        """Find the part of a class's core schema that lists its fields; empty for a root model."""
         while schema["type"] not in ("model-fields", "dataclass-args"):
             self.is_serialized |= _is_declared(schema.get("serialization"))
             if schema.get("root_model"):
@@ -98,7 +102,11 @@ class Rules:
         )
 
     def _declares(self, schema: Any, seen: set[str]) -> bool:
-        """Tell whether a part of a field has rules that only this class knows."""
+        """Tell whether a field's core schema has JSON rules that only pydantic can apply.
+
+        The own rules of an inner pydantic class do not count, because that class has its own
+        `Rules`.
+        """
         if isinstance(schema, list | tuple):
             return any(self._declares(one, seen) for one in schema)
         if type(schema) is not dict:
@@ -120,7 +128,10 @@ class Rules:
         return self._declares([*parts, serializer and serializer.get("schema")], seen)
 
     def keyed(self, values: Mapping[str, Any], named: Collection[str] = ()) -> dict[str, Any]:
-        """Return fields as the input that pydantic expects; `named` ones keep their name if so."""
+        """Return the values of fields as the input that pydantic expects, under their aliases.
+
+        The fields in `named` keep their names, if the class accepts names.
+        """
         data: dict[str, Any] = {}
         for name, value in values.items():
             is_named = name not in self.fields or (self.takes_names and name in named)
@@ -128,7 +139,7 @@ class Rules:
         return data
 
     def serialized(self, value: Any, without: set[str] | None = None) -> Any:
-        """Return what pydantic writes for a value, except for some of its fields."""
+        """Return the JSON data that pydantic writes for a value, omitting the fields `without`."""
         write = self.cls.__pydantic_serializer__.to_json
         text = write(value, by_alias=True, exclude=without, warnings=False)
         return json.loads(text, parse_int=lambda digits: int(Decimal(digits)))
@@ -153,12 +164,12 @@ def rules_of(cls: type) -> Rules | None:
 
 
 def read(hint: Any, text: str) -> Any:
-    """Return what pydantic makes of JSON."""
+    """Let pydantic parse and validate JSON text as a value of the annotation `hint`."""
     return _adapter(hint).validate_json(text)
 
 
 def decoded_bytes(encoding: str, text: str) -> bytes:
-    """Read text as `val_json_bytes` says; raise ValueError if it is not so encoded."""
+    """Decode text to bytes in a `val_json_bytes` encoding, such as base64; or raise ValueError."""
     decoded: bytes = _adapter(bytes, val_json_bytes=encoding).validate_json(json.dumps(text))
     return decoded
 
@@ -169,7 +180,10 @@ def _adapter(hint: Any, **config: str) -> Any:
 
 
 def _is_declared(serializer: Any) -> bool:
-    """Tell a serializer of the program from those that pydantic has for URLs and their like."""
+    """Tell whether a serializer was declared by the program, and is not built into pydantic.
+
+    Pydantic has serializers of its own for URLs and similar classes.
+    """
     if not serializer or serializer["type"] == "any":
         return False
     function = serializer.get("function")
@@ -201,7 +215,8 @@ def _generator() -> Any:
 
     class Generator(base):  # type: ignore[misc]  # pydantic is optional
         def ser_schema(self, schema: Any) -> Any:
-            # Without a return type, pydantic would claim that of the field.
+            # If the serializer has no return type, pydantic would claim the field's type, so allow
+            # any value.
             found = super().ser_schema(schema)
             return {} if found is None and _is_declared(schema) else found
 

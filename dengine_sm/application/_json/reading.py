@@ -1,8 +1,8 @@
-"""Values from JSON and from the words of a shell, by their types.
+"""Reads values of a given type from JSON, or from the words of a command line.
 
 The forms that `json_of` writes are tried first, so that they never mean something else. Only what
-fits none of them is read as pydantic and JSON Schema allow. JSON that is the form of two members of
-a union is read as the first, and is a warning.
+fits none of them is read as pydantic and JSON Schema allow. JSON that fits two members of a union
+is read as the first member, with a warning.
 """
 
 from __future__ import annotations
@@ -40,13 +40,18 @@ from dengine_sm.application._types.values import call_codec
 
 Read: TypeAlias = Callable[[Type, Any], Any]
 UnionWarnings: TypeAlias = list[tuple[Type, Type]]
-"""The members of unions that were chosen, each with another one that fits as well."""
+"""The ambiguous unions to warn of: each pair has the member that was chosen, and another member
+that fits the JSON as well.
+"""
 _Results: TypeAlias = dict[tuple[Type, int], tuple[Any, Any, UnionWarnings]]
-"""By type and the id of some JSON: that JSON, its value or error, and the warnings within it."""
+"""A cache of readings, by the type and the id of a JSON array or object. Each entry has that JSON,
+the value or the error of reading it, and the warnings about the unions within it.
+"""
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 _MOST_CHARS = 1000
-"""Of what the members of a union say about a value."""
+"""The most characters that an error message quotes from pydantic, or from the members of a union.
+"""
 
 
 def from_json(type_: Type, value: Any) -> Any:
@@ -79,7 +84,7 @@ def from_json(type_: Type, value: Any) -> Any:
 
 
 def from_sent_json(type_: Type, value: Any, limits: Limits | None) -> Any:
-    """Return `from_json`, with limits on the numbers that stand in it as text."""
+    """Read a value as `from_json` does, and apply `limits` to numbers that are given as text."""
     check_nesting(value)
     reader = _LenientReader(limits)
     return _storable(type_, reader.value, value, reader.union_warnings)
@@ -88,7 +93,7 @@ def from_sent_json(type_: Type, value: Any, limits: Limits | None) -> Any:
 def from_text(type_: Type, text: str, limits: Limits = SHELL) -> Any:
     """Read a value as plain text if its type accepts that, otherwise as JSON.
 
-    If the type has arrays or objects, text that begins as JSON does has to be JSON.
+    If the type allows arrays or objects, text that begins like JSON has to be valid JSON.
     """
     if not is_word(type_, bytes) and _is_meant_as_json(text):
         try:
@@ -109,7 +114,10 @@ def _is_meant_as_json(text: str) -> bool:
 
 
 def is_word(type_: Type, *also: type) -> bool:
-    """Tell whether no value is an array or object in JSON, except those of some classes."""
+    """Tell whether the JSON of a type's values is never an array or object.
+
+    A `bytes` value may be an object in JSON. That is ignored if `also` includes `bytes`.
+    """
     if isinstance(type_, OneOf) or (isinstance(type_, Model) and type_.is_root):
         return all(is_word(part, *also) for part in type_.parts)
     if isinstance(type_, Scalar):
@@ -125,9 +133,10 @@ def _storable(type_: Type, read: Read, given: Any, union_warnings: UnionWarnings
     except RecursionError:
         raise TypeError(TOO_DEEP) from None
     call_codec(type_).encode(value)  # defaults and converters may give anything
-    # Only now is it known which readings are a part of the value.
+    # Warn only now, because a reading of a union may have been discarded on the way.
     for members in dict.fromkeys(union_warnings) if union_warnings else ():
-        # No code of the user's is running. A refusal goes to the caller, who is not told the file.
+        # None of the user's code is running, so the warning names the called function's first line.
+        # A strict machine's refusal goes to the caller, who must not be told the file.
         code = CALLED.get(None)
         line = first_line(code.function) if code and not code.is_strict else ""
         warn(WarningKind.AMBIGUOUS_JSON, *map(str, members), line=line)
@@ -166,13 +175,17 @@ _PLAIN: dict[type, tuple[set[type], Callable[[Any], Any]]] = {
     timedelta: ({str}, duration),
     UUID: ({str}, UUID),
 }
-"""The JSON values that each scalar accepts, and how they are converted."""
+"""For each scalar class, the classes of JSON values that it accepts, and the function that converts
+them.
+"""
 _TIMES = date, time, timedelta
 _NARROW = *_TIMES, int, Decimal, UUID, Enum
 _TERSE = re.compile(
     r"(?i)-?(?:[\d._]++ *(?:ms|min|[smhd]) *)+|(\d{4}-\d\d-\d\d|\d\d(?![-/. ]))[-+\d:.,TZ ]*"
 )
-"""ISO 8601 and `1h30m`. A union reads other spellings as a time only if no other member fits."""
+"""Matches times in ISO 8601, and durations such as `1h30m`. A union reads other spellings as a time
+only if no other member fits.
+"""
 _EXPECTED = {"NoneType": "null", "timedelta": "a duration such as 10s, 5m or 1.5h"}
 
 
@@ -185,7 +198,7 @@ class _MisfitError(Exception):
 
 
 class _SlipError(_MisfitError):
-    """Pydantic would accept it, and should not be asked."""
+    """The input is probably a mistake, so it is not passed to pydantic, which accepts it."""
 
 
 def _misfit(type_: Type, value: Any) -> _MisfitError:
@@ -210,7 +223,7 @@ def choices_of(type_: Choice) -> list[Any]:
 
 
 def has_rules(type_: Type) -> bool:
-    """Tell whether a type has a part whose form in results is not that in arguments."""
+    """Tell whether any part of a type has another JSON form in results than in arguments."""
     for one in type_.reachable():
         if isinstance(one, Structure) and one.exclusions:
             return True
@@ -238,13 +251,17 @@ class _Reader:
     def __init__(self, limits: Limits | None, union_warnings: UnionWarnings) -> None:
         self._limits, self.union_warnings = limits, union_warnings
         self._bytes_encoding = "utf8"
-        """That of the pydantic class whose fields are being read."""
-        # Members of a union may share parts; reading them again would take exponential time.
+        """The `val_json_bytes` setting of the pydantic class whose fields are being read."""
+        # Readings are cached, because the members of a union may share parts, and reading these
+        # again would take exponential time.
         self._results: _Results = {}
 
     @cached_property
     def _of_rivals(self) -> tuple[_Results, unions.Seen]:
-        """What later members of unions have read, and which members are complete."""
+        """The caches for trying the later members of unions, after an earlier member has fitted.
+
+        The first cache has their readings, and the second the results of `unions.is_complete`.
+        """
         return {}, {}
 
     def text(self, type_: Type, text: str) -> Any:
@@ -289,7 +306,7 @@ class _Reader:
             del union_warnings[start:]
             self._results[key] = value, exc, []
             raise
-        self._results[key] = value, result, union_warnings[start:]  # the value keeps its id in use
+        self._results[key] = value, result, union_warnings[start:]  # holding `value` keeps its id
         return result
 
     def _at(self, place: str, read: Read, type_: Type, value: Any) -> Any:
@@ -334,9 +351,12 @@ class _Reader:
         return self._among(rivals, member, found, value, start) if rivals else found
 
     def _among(self, rivals: list[Type], member: Type, found: Any, value: Any, start: int) -> Any:
-        """Return the first reading, unless only a rival writes such a scalar; note each warning.
+        """Choose between the first member of a union that fits, and later ones that may fit too.
 
-        The warnings from `start` on are those within the first reading.
+        `found` is the reading of `value` as `member`, and `rivals` are the later members. The
+        result is `found`, unless `value` is a scalar that only a rival would write. If two members
+        fit equally well, a warning is noted. The warnings from index `start` on come from the
+        reading as `member`.
         """
         # A constructor may change its arguments, so a rival gets objects of its own.
         (results, seen), reader = self._of_rivals, copy(self)
@@ -372,7 +392,7 @@ class _Reader:
         return found
 
     def _key(self, type_: Type, text: str) -> Any:
-        """Read the key of an object, which is JSON if it was no text."""
+        """Read a dict's key from the key of a JSON object; a key that is no text is JSON."""
         if not isinstance(type_, OneOf) or type_.only:
             return self.text(type_, text)
         if text.startswith(("[", "{")) and type_.classes.isdisjoint((str, bytes)):
@@ -431,7 +451,11 @@ class _Reader:
         )
 
     def _within_model(self, type_: Type, value: Any) -> Any:
-        """Leave an inner model to the outer one, which would run its model validators again."""
+        """Read a field of a pydantic model, but return the models within it as dicts.
+
+        The outer model builds them. Given finished models, it would run their model validators
+        again.
+        """
         read = self._within_model
         if isinstance(type_, OneOf) and type_.only and value is not None:
             return read(type_.members[type_.only], value)
@@ -456,7 +480,7 @@ class _Reader:
             reader._bytes_encoding = rules.bytes_encoding
         read = reader._within_model if takes_dicts else reader.value
         extra = type_.attributes.get(pydantic_support.EXTRA) if isinstance(type_, Model) else None
-        if rules and rules.computed:  # a result is sent back
+        if rules and rules.computed:  # a caller may send a result back, with its computed fields
             value = {k: one for k, one in value.items() if k in names or k not in rules.computed}
         if extra is None and (unknown := value.keys() - names.keys()):
             listed = ", ".join(sorted(unknown)).encode(errors="replace").decode()
@@ -477,7 +501,10 @@ class _Reader:
 
 
 class _LenientReader(_Reader):
-    """Also reads what pydantic accepts for its classes, and `1.0` as an integer."""
+    """A reader that tries the exact JSON forms first, and then more lenient ones.
+
+    These are whatever pydantic accepts for its own classes, and `1.0` for an integer.
+    """
 
     def __init__(self, limits: Limits | None) -> None:
         super().__init__(limits, [])
@@ -527,14 +554,18 @@ class _LenientReader(_Reader):
         names = names_of(type_)
         fields = {"root": value} if isinstance(type_, Model) and type_.is_root else value
         for key, item in fields.items() if type(fields) is dict else ():
-            # Pydantic too takes the first of two members that fit; this only finds the warnings.
+            # Pydantic too takes the first of two members that fit. The field is read again only to
+            # find the ambiguous unions to warn of.
             if key in names and unions.has_rivals(field := type_.fields[names[key]]):
                 with suppress(_MisfitError):
                     self.value(field, item)
         return found
 
     def _first_fit(self, read: Read, union: OneOf, value: Any) -> Any:
-        """Return the member that uses most fields, because models ignore unknown ones."""
+        """Read a value as the union's member that uses most of its keys.
+
+        The first member that fits may be the wrong one, because models ignore unknown keys.
+        """
         union_warnings, start, within = self.union_warnings, len(self.union_warnings), {}
 
         def read_apart(member: Type, given: Any) -> Any:
@@ -553,7 +584,11 @@ class _LenientReader(_Reader):
 
 
 def _agree(found: Any, rival: Type, other: Any) -> bool:
-    """Tell whether two members have read some JSON alike; a `TypedDict` is not any `dict`."""
+    """Tell whether two members of a union have read the same JSON with the same meaning.
+
+    `found` is the first member's reading, and `other` is that of the later member `rival`. A later
+    `TypedDict` counts as a record, and not as a `dict` that takes whatever is left.
+    """
     is_record = isinstance(rival, TypedKeys) and type(found) is not dict
     return not is_record and unions.is_same(found, other)
 
@@ -567,7 +602,10 @@ def _fields_used(found: Any, value: Any) -> int:
 
 
 def _fits(read: Read, union: OneOf, value: Any, most: int) -> list[tuple[Type, Any]]:
-    """Return the first members that fit, each with its reading; raise if there is none."""
+    """Return up to `most` members of a union that fit a value, each with its reading.
+
+    Raise `_MisfitError` if no member fits.
+    """
     fits, problems = [], []
     for part in union.parts:
         try:
@@ -578,7 +616,7 @@ def _fits(read: Read, union: OneOf, value: Any, most: int) -> list[tuple[Type, A
             break
     if fits:
         return fits
-    problems = [one for one in problems if one.place] or problems  # those that came further
+    problems = [one for one in problems if one.place] or problems  # prefer errors from deeper in
     if len(problems) == 1:
         raise problems[0]
     raise _MisfitError("; ".join(dict.fromkeys(map(str, problems)))[:_MOST_CHARS])
@@ -591,7 +629,10 @@ def _are_ignored(keys: set[str], rules: Rules) -> bool:
 
 
 def _check_converted(given: Any, found: Any, limits: Limits) -> None:
-    """Apply the limits to the texts that pydantic has made numbers of; refuse an overflow."""
+    """Check the numbers that pydantic has made from texts against the limits.
+
+    A finite number that has overflowed to an infinite `float` is refused too.
+    """
     numbers = [one for one in _leaves(found) if type(one) in (int, float, Decimal)]
     exact = {str(Decimal(one)) for one in numbers if type(one) is not float}
     has_infinity = any(type(one) is float and isinf(one) for one in numbers)
@@ -633,7 +674,8 @@ def _made(make: Callable[[Any], Any], parts: Any) -> Any:
 
 
 def _scalar(type_: Scalar, value: Any) -> Any:
-    # The other classes are text; one that is a `str` is made by the validator of its model.
+    # The classes that are not in `_PLAIN` are read from text. A subclass of `str` is left as text,
+    # because the validator of its model makes the instance.
     accepted, convert = _PLAIN.get(type_.cls) or ({str}, str if str in type_.classes else type_.cls)
     if type(value) in accepted:
         try:

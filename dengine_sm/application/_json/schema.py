@@ -77,12 +77,15 @@ def json_schema(
         component.source = source
         component.update(_unnamed(type_, components, is_result))
         if "title" in component:
-            component["title"] = name  # generators name their classes by it
+            component["title"] = name  # client generators name their classes by the title
     return {"$ref": _PREFIX + name}
 
 
 def _free_name(title: str, components: dict[str, Any], suffix: str = "") -> str:
-    """Return a name that stays unique in the spelling of a generated client."""
+    """Return a component name that is unique even without its underscores and its case.
+
+    A generated client may spell names in that way.
+    """
     stem = re.sub(r"[^A-Za-z0-9]+", "_", title).strip("_") or "Value"
     taken = {name.replace("_", "").lower() for name in components}
     names = chain([stem, f"{stem}_{suffix}"], (f"{stem}_{number}" for number in count(2)))
@@ -127,7 +130,7 @@ def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema
 
 
 def _described(type_: Type) -> Sequence[Type]:
-    """Return the parts that have a schema; the keys of an object are text."""
+    """Return the parts of a type that need a schema; a dict's keys need none if they are text."""
     is_object = isinstance(type_, Collection) and type_.cls is dict and not may_be_pairs(type_)
     return type_.parts[1:] if is_object else type_.parts
 
@@ -191,7 +194,11 @@ def _structure(type_: Structure, components: dict[str, Any], is_result: bool) ->
 
 
 class _Serialized:
-    """The schema that pydantic has for what it writes. Models in it have other forms than ours."""
+    """The JSON schema that pydantic gives for its own serialization of a class.
+
+    Pydantic writes the inner models in other forms than `json_of` does, so these get components of
+    their own.
+    """
 
     def __init__(self, rules: Rules, components: dict[str, Any]) -> None:
         self.rules, self._components = rules, components
@@ -201,7 +208,7 @@ class _Serialized:
             self.root = self._definitions[self.root["$ref"]]
 
     def part(self, *path: str) -> Schema:
-        """Return a part, and add the definitions that it needs to the components."""
+        """Return the schema at `path`, and add the definitions that it needs to the components."""
         schema = self.root
         for key in path:
             schema = schema.get(key, {})
@@ -213,7 +220,8 @@ class _Serialized:
             return [*map(self._linked, part)]
         if type(part) is not dict:
             return part
-        # The mapping of a discriminator has references too; `oneOf` says the same without it.
+        # A discriminator is left out, because its mapping has references that would need renaming
+        # too, and `oneOf` says the same without it.
         is_union = "oneOf" in part and "discriminator" in part
         return {
             key: self._reference(one) if key == "$ref" and type(one) is str else self._linked(one)
@@ -232,7 +240,7 @@ class _Serialized:
 
 
 def _constrain(schema: Schema, info: Any) -> None:
-    """Add the description and the limits of a model's field."""
+    """Add the description and the limits of a pydantic field to its JSON schema."""
     if info.description:
         schema["description"] = info.description
     for part in schema.get("anyOf", [schema]):

@@ -32,7 +32,7 @@ _FORMS: dict[str, frozenset[type]] = {
 
 
 def rivals_of(union: OneOf, member: Type, value: Any) -> list[Type]:
-    """Return the later members that may fit some JSON too, and mean something else."""
+    """Return the union's members after `member` that may fit `value` with another meaning."""
     rivals: list[Type] = []
     for tag, group in _rivals_by_tag(union, member):
         if tag is None or type(value) is not dict or tag not in value:
@@ -42,7 +42,7 @@ def rivals_of(union: OneOf, member: Type, value: Any) -> list[Type]:
 
 @lru_cache(1024)
 def has_rivals(type_: Type) -> bool:
-    """Tell whether a type has a union in it whose members may be alike, even with all fields."""
+    """Tell whether a type has a union whose members may look alike in JSON with all fields."""
     unions = [one for one in type_.reachable() if isinstance(one, OneOf)]
     groups = (
         group for one in unions for member in one.parts for group in _rivals_by_tag(one, member)
@@ -52,7 +52,10 @@ def has_rivals(type_: Type) -> bool:
 
 @lru_cache(4096)
 def _rivals_by_tag(union: OneOf, member: Type) -> list[tuple[str | None, list[Type]]]:
-    """Group the rivals by the key of the `Literal` field that rules them out, if it is given."""
+    """Return the union's members after `member` whose JSON may look like that of `member`.
+
+    They are grouped by the key of a `Literal` field that tells them from `member`, or else by None.
+    """
     groups: dict[str | None, list[Type]] = {}
     for other in union.parts[union.parts.index(member) + 1 :]:
         takes_the_rest = isinstance(other, Document) or other.kind == "str"
@@ -72,7 +75,7 @@ def _has_fields(type_: Type) -> bool:
 
 
 def _may_have_fields(type_: Any, other: Any) -> bool:
-    """Tell whether input for a structure can have all fields that another one requires."""
+    """Tell whether JSON input for the record `type_` can have all fields that `other` requires."""
     return EXTRA in type_.attributes or _lacks_none(other, names_of(type_))
 
 
@@ -130,7 +133,7 @@ def _always_written(type_: Structure) -> frozenset[str]:
 
 
 def is_complete(type_: Type, value: Any, seen: Seen) -> bool:
-    """Tell whether JSON has every field at any depth, as that of a value of the type has."""
+    """Tell whether JSON has every field, at any depth, that `json_of` would write for the type."""
     if type(value) is not dict and type(value) is not list:
         return type(value) in _forms_of(type_)
     key = type_, id(value)
@@ -152,7 +155,7 @@ def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
     if not isinstance(type_, Structure):
         return True
     rules, names = rules_of(type_.cls), names_of(type_)
-    if rules and rules.is_serialized:  # it may have any form
+    if rules and rules.is_serialized:  # a serializer may write any form
         return True
     if rules and rules.is_root:
         return is_complete(type_.fields["root"], value, seen)
@@ -162,7 +165,10 @@ def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
 
 
 def is_form_of(found: Any, value: Any) -> bool:
-    """Tell whether a JSON scalar is what a value is written as; a number may be of any class."""
+    """Tell whether `found` would be written as the JSON scalar `value`.
+
+    Numbers are compared without regard to their classes.
+    """
     if type(value) in _NUMBERS and type(found) in _NUMBERS:
         return is_same(found, value)
     is_masked = hasattr(found, "get_secret_value")
@@ -172,8 +178,9 @@ def is_form_of(found: Any, value: Any) -> bool:
 def is_same(first: Any, later: Any) -> bool:
     """Tell whether two readings of some JSON have one meaning, so that the first is right.
 
-    A number is the same in any class, and so are the items of an array. A later `str`, `bytes`
-    or `dict` is there for the values that the first member does not take.
+    Numbers are compared without regard to their classes, and so are lists, tuples and sets. A later
+    `str`, `bytes` or `dict` always agrees, because such a member of a union is meant for the values
+    that the first member does not take.
     """
     cls, other = type(first), type(later)
     if cls in _NUMBERS and other in _NUMBERS:

@@ -62,12 +62,16 @@ def json_of(value: Any) -> Any:
 
 
 def stored_json_of(value: Any) -> Any:
-    """Return `json_of` with the fields as they are stored, whatever a model declares."""
+    """Return a value as JSON data with all stored fields, ignoring pydantic's rules for output."""
     return _form(value, stored_json_of)
 
 
 def _declared(value: Any, rules: Rules) -> Any:
-    """Apply the rules of a class. Fields for which it has no serializer stay Python values."""
+    """Return a pydantic value as a dict, with its aliases, exclusions and serializers applied.
+
+    The fields without a serializer stay Python values, for `json_of` to convert. A serializer of
+    the whole value may return something else than a dict.
+    """
     if rules.is_serialized:
         return rules.serialized(value)
     extra = getattr(value, "__pydantic_extra__", None) or {}
