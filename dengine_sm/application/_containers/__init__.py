@@ -1,1 +1,1 @@
-"""`dict`, `list`, `set` and `Table` on rows."""
+"""The `dict`, `list`, `set` and `Table` fields of a machine, which keep their items in rows."""

@@ -15,15 +15,17 @@ from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.values import Collection, OneOf, Structure, Type
 
 Collect: TypeAlias = Callable[[Any, list[Any]], object]
-"""Appends the mutable objects within a value, which has been checked against its type."""
+"""A function that appends the mutable objects within a value to a list. The value has already been
+checked against its type.
+"""
 _ATTRIBUTES = {pydantic_support.EXTRA: "__pydantic_extra__"}
 
 
 def check(held: Iterable[tuple[tuple[bytes, Any], Any]]) -> None:
-    """Raise a warning if the tracked values of some slots have a mutable object twice."""
+    """Warn if one mutable object occurs twice in the values that a command has read or stored."""
     found: list[Any] = []
     for _, tracked in held:
-        if tracked.contents is not None:  # it is flat
+        if tracked.contents is not None:  # the value has no mutable parts
             found.append(tracked.value)
         else:
             _collector(tracked.column.type)(tracked.value, found)
@@ -36,7 +38,7 @@ def check(held: Iterable[tuple[tuple[bytes, Any], Any]]) -> None:
             if id(one) in fields:
                 places = " and ".join(dict.fromkeys([fields[id(one)], field_name(key)]))
                 warn(WarningKind.TWO_PLACES, type(one).__name__, f"in {places}")
-                break  # its parts are in two places too
+                break  # the object's parts would only repeat the warning
             fields[id(one)] = field_name(key)
 
 
@@ -96,7 +98,7 @@ def _of_union(type_: OneOf) -> Collect:
         members = [one for one in type_.parts if type(value) in one.classes]
         if len(members) == 1:
             _collector(members[0])(value, found)
-        else:  # such as `list[int] | list[str]`, of which only encoding would tell the member
+        else:  # such as `list[int] | list[str]`, where only encoding would tell the member
             _collect_json(value, found)
 
     return collect

@@ -29,7 +29,9 @@ from dengine_sm.application._types.base import NotInForceError, dict_contents
 from dengine_sm.application._types.unknown_fields import note_replaced
 
 _OWN_GENERATION = encode(1 << 62)
-"""The rows that a detached container adds cannot be mistaken for those of the state."""
+"""The generation counter of a container that an assignment has replaced. It is so high that the
+rows which this container adds cannot be mistaken for rows of the state.
+"""
 _ACCEPTED: dict[type, tuple[type, ...]] = {
     dict: (Mapping, Selection),
     list: (list, StateList, MappingView, Rows),
@@ -38,14 +40,14 @@ _ACCEPTED: dict[type, tuple[type, ...]] = {
 
 
 class Assignment:
-    """Fills a new container in place of an old one, all or nothing.
+    """Replaces the container of a machine's field with a new, filled one, atomically.
 
     Args:
-        attributes: of the machine, which has the old container.
-        name: of the field.
+        attributes: the `__dict__` of the machine, which has the old container.
+        name: the name of the field.
         new: a second container on the field's rows.
         value: what is assigned.
-        identity_map: of the machine.
+        identity_map: the machine's map of loaded mutable values.
     """
 
     def __init__(
@@ -66,7 +68,8 @@ class Assignment:
         with atomically(rows, identity_map):
             own = {one: rows.get(one) for one in (key, layout.last_key_row(key))}
             tracked = identity_map.take_all(key) if identity_map else {}
-            rows.update({key: own[key]})  # it counts as a change, even if both are empty
+            # This write makes the assignment count as a change, even if both containers are empty.
+            rows.update({key: own[key]})
             new.clear()
             if isinstance(new, StateList):
                 new[:] = contents
@@ -87,13 +90,16 @@ class Assignment:
             self._attributes[self._name] = old
 
     def keep_old_rows(self) -> None:
-        """Let the old container outlive the collection of its rows."""
+        """Keep the replaced container readable after its rows are deleted from the state."""
         if (inner := self._inner()) is not None and isinstance(inner._rows, Detached):
             inner._rows.pin_base()
 
 
 def require_unchanged(assignments: Iterable[Assignment]) -> None:
-    """Raise TypeError if an object has changed since it was assigned, as the field would have."""
+    """Raise TypeError if a command has changed an object after assigning it to a field.
+
+    In Python, the field would show that change, but here it has a copy.
+    """
     for name, one in {one._name: one for one in assignments}.items():
         (count, before), (count_now, now) = one._fingerprint, _fingerprint(one._source)
         if count != count_now or not all(map(is_, now, before)):
@@ -104,7 +110,11 @@ def require_unchanged(assignments: Iterable[Assignment]) -> None:
 
 
 def _note_replaced(old: Any, contents: Any) -> None:
-    """Keep a built record from resetting the newer fields of the row with its key or position."""
+    """Note the stored records that an assignment replaces, by key or position, with new ones.
+
+    A record that the command has constructed would reset the fields that only newer code knows, so
+    the command fails at its end if such a value is lost.
+    """
     column = old._values
     if isinstance(old, StateList):
         pairs = [*zip(contents, old._all_rows(), strict=True)] if len(contents) == len(old) else []
@@ -120,7 +130,11 @@ def _inner(container: Any) -> Any:
 
 
 def _fingerprint(value: Any) -> tuple[int, tuple[Any, ...]]:
-    """Return a number and some objects, which stay the same until a container is changed."""
+    """Return a pair by which a later change of an assigned container can be noticed.
+
+    For a plain container, that is its length and its items. For a container that an assignment has
+    replaced, it is the number of its writes.
+    """
     if isinstance(value, dict | list | set):
         return len(value), dict_contents(value) if isinstance(value, dict) else tuple(value)
     rows = _inner(value)._rows if isinstance(value, Container | StateSet) else None
@@ -128,7 +142,10 @@ def _fingerprint(value: Any) -> tuple[int, tuple[Any, ...]]:
 
 
 def _contents_for(container: Any, name: str, value: Any) -> Any:
-    """Read all of a value, which may depend on the container that it replaces."""
+    """Return all items of an assigned value; raise TypeError if it does not fit the container.
+
+    The items are read first, because the value may be a view of the container that it replaces.
+    """
     kind = {StateSet: set}.get(type(container), list if isinstance(container, StateList) else dict)
     if not issubclass(type(value), _ACCEPTED[kind]):
         raise TypeError(

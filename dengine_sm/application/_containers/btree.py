@@ -23,7 +23,7 @@ from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay
 
 _PAGE_BYTES = 768
-"""Pages are small, because a changed page is written to the log as a whole.
+"""The size at which an inner page is split; it is small, because a changed page is logged whole.
 
 A leaf changes far more often than an inner page, so it is split at a third of this size.
 """
@@ -33,7 +33,7 @@ _COUNT, _ROOT = -1, 0
 _number = Struct(">q").pack
 
 GROWS_AS_RELEASED = ContextVar("grows_as_released", default=False)
-"""Gives trees the pages of release 0.3.0: entries come one by one, and pages are cut in halves.
+"""Whether trees grow as in release 0.3.0: entry by entry, and with full pages cut in halves.
 
 It is set where rows have to equal those of that release: while the calls or the snapshot of
 `machine NAME/1` are replayed, and while the kit compares a call with the rows in an earlier log.
@@ -45,7 +45,9 @@ _Step: TypeAlias = tuple[int, list[bytes], list[int], int]
 
 _CACHED_PAGES, _LONGEST_CACHED = 4096, 1024
 _pages: dict[bytes, _Page] = {}
-"""Decoded pages by their rows. All trees and threads share them, so none may change in place."""
+"""A cache of decoded pages, by the bytes of their rows. All trees and threads share these pages, so
+no page may be changed in place.
+"""
 
 
 def _cached(row: bytes, page: _Page) -> _Page:
@@ -82,7 +84,7 @@ class Tree:
         return self._changes[key] if key in self._changes else self._get(key)
 
     def _page(self, number: int) -> tuple[bytes, _Page]:
-        """Return the row of a page, and the page."""
+        """Return the page with this number, as its row's bytes and in decoded form."""
         key = self._prefix + _number(number)
         if row := self._changes[key] if key in self._changes else self._get(key):
             return row, _pages.get(row) or _cached(row, decode_prefix(row))
@@ -99,7 +101,7 @@ class Tree:
         _cached(row, page)
 
     def span(self) -> tuple[int, int]:
-        """Return the range of the numbers in the keys of its rows."""
+        """Return the range of the page numbers in the keys of the tree's rows."""
         return _COUNT, decode_prefix(self._row(_COUNT) or b"\1")
 
     def _descend(self, entry: bytes) -> tuple[list[_Step], int, bytes, list[bytes]]:
@@ -119,7 +121,11 @@ class Tree:
             bounds, numbers = self._split(_ROOT, bounds, numbers)
 
     def _merge(self, number: int, new: list[bytes]) -> _Page:
-        """Add sorted entries below a page; return what `_split` does."""
+        """Add sorted entries to the subtree under a page.
+
+        If the page had to be split, return the bounds and page numbers of its parts, for the parent
+        page; otherwise return two empty lists.
+        """
         old, (entries, children) = self._page(number)
         if not children:
             merged = [*dict.fromkeys(sorted(entries + new))]
@@ -128,7 +134,9 @@ class Tree:
             _pages.pop(old, None)
             return self._split(number, merged, [], is_appended=entries[-1:] < new)
         bounds, numbers, stop = entries, children, len(new)
-        while stop:  # from the right, so that a split moves no child that is still to come
+        # Go from right to left, so that a split does not shift the children that are still to be
+        # visited.
+        while stop:
             at = bisect_right(entries, new[stop - 1])
             start = bisect_left(new, entries[at - 1], 0, stop) if at else 0
             more_bounds, parts = self._merge(children[at], new[start:stop])
@@ -152,7 +160,7 @@ class Tree:
         if not (cuts := _cuts(entries, children, is_appended)):
             self._store(number, (entries, children))
             return [], []
-        # The root keeps its number for the page above the parts.
+        # If the root is split, all parts get new numbers, because their new parent is the root.
         first, kept = self.span()[1], [] if number == _ROOT else [number]
         numbers = [*kept, *range(first, first + len(cuts) + 1 - len(kept))]
         self._set(_COUNT, encode(numbers[-1] + 1))
@@ -199,7 +207,7 @@ class Tree:
         self._store(number, (entries, children))
 
     def erase(self, entry: bytes) -> None:
-        """Remove an entry, and any bound that stems from it."""
+        """Remove an entry, and any bound in an inner page that still shows the entry's bytes."""
         self.remove(entry)
         for number, bounds, _, at in self._descend(entry)[0]:
             if at and entry.startswith(bound := bounds[at - 1]):
@@ -209,7 +217,10 @@ class Tree:
                     return
 
     def renew_bounds(self, number: int = _ROOT) -> bytes:
-        """Replace the bounds that stem from removed entries; return the least entry."""
+        """Replace the bounds that still show bytes of removed entries, in a page's subtree.
+
+        The result is the least entry of that subtree.
+        """
         _, (entries, children) = self._page(number)
         if not children:
             return entries[0] if entries else b""
@@ -255,7 +266,7 @@ class Tree:
     def _numbers(
         self, number: int, height: int, start: bytes, stop: bytes, step: int
     ) -> Iterator[tuple[int, bool]]:
-        """Yield the leaves of a range, each with whether all its entries are certainly in it."""
+        """Yield each leaf's number in a range, and whether all its entries are surely within it."""
         if not height:
             yield number, False
             return
@@ -277,9 +288,10 @@ class Tree:
 
 
 class Additions(list[bytes]):
-    """The entries that wait in `Overlay.deferred` under the prefix of their tree.
+    """The entries that a command has added to a tree, and that are not in the tree's pages yet.
 
-    A command that adds many rows then writes each leaf once, and not once for each entry.
+    They wait in `Overlay.deferred` under the tree's prefix. A command that adds many rows thus
+    writes each leaf once, and not once for each entry.
     """
 
     __slots__ = ("_compared", "_highest", "_prefix", "_rows")
@@ -289,7 +301,7 @@ class Additions(list[bytes]):
         self._highest, self._compared = b"", 0
 
     def highest(self) -> bytes:
-        """Return the highest entry; each one is compared only once."""
+        """Return the highest waiting entry; a later call compares only the entries added since."""
         self._highest, self._compared = max([self._highest, *self[self._compared :]]), len(self)
         return self._highest
 
@@ -342,13 +354,13 @@ def _cuts(entries: list[bytes], children: list[int], is_appended: bool) -> list[
 
 
 def _bound(below: bytes, entry: bytes) -> bytes:
-    """Return the shortest start of an entry that is above a smaller one."""
+    """Return the shortest prefix of `entry` that sorts after the smaller entry `below`."""
     size = min(len(below), len(entry))
     differing_bits = (int.from_bytes(below[:size]) ^ int.from_bytes(entry[:size])).bit_length()
     return entry[: size - (differing_bits + 7) // 8 + 1]
 
 
 def entries_in_leaf(row: bytes) -> list[bytes]:
-    """Return the entries of a row of a tree, if it is a leaf."""
+    """Return the entries in a row of a tree if the row is a leaf, and otherwise an empty list."""
     page = decode_prefix(row)
     return page[0] if type(page) is list and not page[1] else []

@@ -12,7 +12,9 @@ from dengine_sm.application._containers.undo import UndoLog
 
 
 class Watch:
-    """The objects on the paths from a value to its indexed fields, at one point in time.
+    """Notices whether a command changes the indexed fields of a table's value in place.
+
+    It remembers the objects on the paths from the value to these fields, to compare them later.
 
     Args:
         value: a row of a table.
@@ -23,7 +25,9 @@ class Watch:
 
     def __init__(self, value: Any, paths: Iterable[Sequence[str]]) -> None:
         self._steps: list[tuple[Any, Any, str, Any]] = []
-        """For each step: the function that reads it, the owner, the name, and the result."""
+        """For each step on a path: the function that reads an attribute or key, the object that has
+        it, its name, and the object that was found there.
+        """
         self._parts = UndoLog()
         for path in paths:
             part = value
@@ -43,8 +47,9 @@ class Watch:
     def is_held(self, fewest: int) -> bool:
         """Tell whether a command can still change an indexed field without reading the table.
 
-        That takes a reference to one of the objects, or to its `__dict__`, other than those from
-        its owner and from this watch. `fewest` is the count of an object that has only an owner.
+        For that, the command needs a reference to one of the objects on the paths, or to its
+        `__dict__`, besides the references from its owner and from this watch. `fewest` is the
+        reference count of an object that only its owner refers to.
         """
         owners = [step[1] for step in self._steps] + [one[0] for one in self._parts.values()]
         owners += [vars(one) for one in owners if hasattr(one, "__dict__")]

@@ -1,10 +1,12 @@
 """The containers of a machine's state: a dict, a set and a list, as rows of an overlay.
 
-They need point reads only. A header has the length and the range of positions `[first, end)`. In a
-dict, a run of deleted positions is a gap, and each end of a gap holds the position of the other, so
-that a walk in either direction passes it in one step.
+The containers need point reads only. A container's *header* row has its length and its range of
+positions `[first, end)`. Each position has an *order row*, which holds the item of a list, or the
+key of a dict's item. In a dict, a run of deleted positions is a *gap*, and each end of a gap holds
+the position of the other end, so that a walk in either direction passes the gap in one step.
 
-Every change is one `Overlay.update`, so that a command which catches an error finds no half of it.
+Every change is one `Overlay.update`, so that a command which catches an error never finds a change
+half done.
 """
 
 from __future__ import annotations
@@ -48,17 +50,25 @@ T = TypeVar("T")
 
 Changes: TypeAlias = dict[bytes, bytes | None]
 Header: TypeAlias = tuple[int, int, int, bytes]
-"""Length, first position, end, and the prefix of the rows."""
+"""The header of a container: its length, its first position, the position after its last, and the
+prefix of its rows' keys.
+"""
 
 _NUMBERS, _POSITION = Struct(">qqq"), Struct(">q")
 _pack_numbers, _place = _NUMBERS.pack, _POSITION.pack
 _EMPTY: Header = (0, 0, 0, b"")
 _GAP = b"\0"
-"""Begins an order row at the end of a gap; others begin with the length of an identity."""
+"""In a dict, the first byte of the row at either end of a run of deleted positions. The row at an
+occupied position begins with the length of its key's identity, which is never 0.
+"""
 
 
 def borrowing(kind: type, *names: str) -> Callable[[type[T]], type[T]]:
-    """Add methods of Python's own container that read everything anyway; a copy executes them."""
+    """Return a class decorator that adds the methods `names` of the built-in container `kind`.
+
+    Each method runs on a plain copy of the container. That suits methods that read all items
+    anyway.
+    """
 
     def method(name: str) -> Callable[..., Any]:
         def run(self: Any, *others: Any) -> Any:
@@ -82,10 +92,10 @@ def _parse(row: bytes | None) -> Header:
 
 
 class Detached(Overlay):
-    """The rows of a container after its field was assigned; changes go nowhere."""
+    """The rows of a container that an assignment has replaced; its changes are never stored."""
 
     writes = 0
-    """How often the container has changed since."""
+    """How often the container has changed since the assignment replaced it."""
 
     def __init__(self, rows: Overlay, own: Changes) -> None:
         super().__init__(rows)
@@ -96,19 +106,19 @@ class Detached(Overlay):
         self.writes += 1
 
     def pin_base(self) -> None:
-        """Stop seeing changes in the rows of the state."""
+        """Pin the state's rows as they are now, so that later changes do not reach this overlay."""
         if isinstance(self._rows, Overlay):
             self._rows = self._rows.pin()  # type: ignore[assignment]  # a container never scans
 
 
 class Container:
-    """Rows under a header.
+    """The base of the containers of a machine's state, which have a header row and item rows.
 
     Args:
-        rows: of the whole state.
-        key: of the header.
+        rows: the rows of the whole state.
+        key: the key of the container's header row.
         values: turns values into rows.
-        pending: names the field if it is not in force yet; then it cannot be changed.
+        pending: names the field if it is not deployed yet; the container then cannot be changed.
     """
 
     __slots__ = ("__weakref__", "_key", "_label", "_pending", "_rows", "_values")
@@ -120,14 +130,17 @@ class Container:
         self._label = UNNAMED
 
     def _move(self, rows: Overlay, identity_map: Any) -> None:
-        """Use other rows from now on, and another identity map if it has one."""
+        """Switch the container to other rows, and to another identity map if it uses one."""
         self._rows = rows
 
     def _header(self) -> Header:
         return _parse(self._rows.get(self._key))
 
     def _prefix(self) -> bytes:
-        """Return the prefix of the rows, without depending on the length or the positions."""
+        """Return the prefix of the keys of the container's rows.
+
+        Only that part of the header is read, so the read does not depend on the container's length.
+        """
         return self._rows.get_from(self._key, _NUMBERS.size) or b""
 
     def _new_prefix(self, changes: Changes) -> bytes:
@@ -151,7 +164,7 @@ class Container:
 
 
 class MappingContainer(Container, MutableMapping[K, V]):
-    """A dict or a table, which can be walked in both directions; `step` is 1 or -1."""
+    """The base of a state's dicts and tables; a `step` of 1 iterates forwards, and -1 backwards."""
 
     __slots__ = ()
     _keys: Column
@@ -159,7 +172,7 @@ class MappingContainer(Container, MutableMapping[K, V]):
     fromkeys = dict.fromkeys
 
     def _name_wrong(self, error: Exception, key: K) -> None:
-        """Name the place in an error from packing a key or else its value."""
+        """Add the field and the key to the message of an error about a wrong key or value."""
         try:
             self._keys.pack(key)
         except WRONG_VALUE:
@@ -201,8 +214,8 @@ class StateDict(MappingContainer[K, V]):
 
     Args:
         keys: turns keys into rows.
-        compares: keys have an `__eq__` of their own, so that a lookup has to try each.
-        members: of enums, which may be stored in place of an equal value.
+        compares: whether the keys have an `__eq__` of their own, so that a lookup has to try each.
+        members: the enum members that may be stored as a key in place of an equal value.
     """
 
     __slots__ = ("_compares", "_keys", "_members")
@@ -221,7 +234,7 @@ class StateDict(MappingContainer[K, V]):
         self._keys, self._compares, self._members = keys, compares, members
 
     def _identity(self, key: Any) -> bytes:
-        """Return what names a key's row; nothing for a key that cannot be there."""
+        """Return the bytes that identify a key in its row's key; empty if it cannot be a key."""
         if self._compares:
             key = next((one for one in self if one == key), key)
         elif self._members and not self._rows.is_replaying and (items := self._item_prefix()):
@@ -238,7 +251,7 @@ class StateDict(MappingContainer[K, V]):
             return b""
 
     def _item(self, key: Any) -> tuple[bytes, bytes | None]:
-        """Return the key of an item's row, and the row."""
+        """Look up a dict's key; return the key of its row, and that row or None."""
         identity, prefix = self._identity(key), self._prefix()
         item = prefix + b"k" + identity
         return item, self._rows.get(item) if prefix else None
@@ -265,7 +278,7 @@ class StateDict(MappingContainer[K, V]):
         self._rows.update(self._setting(key, value))
 
     def _setting(self, key: K, value: V) -> Changes:
-        """Return the rows that set a key."""
+        """Return the row changes that set a key to a value, without making them."""
         try:
             encoded, row = self._keys.pack(key), self._values.pack(value)
         except WRONG_VALUE as exc:
@@ -281,7 +294,7 @@ class StateDict(MappingContainer[K, V]):
             return changes
         place = _place(end)
         changes[item] = place + self._values.replacing(row, None)
-        # Most keys are their own identity, and are stored once.
+        # The encoded form of most keys equals their identity, and is then not stored again.
         rest = b"" if encoded[1:] == identity else encoded
         changes[prefix + b"o" + place] = bytes([len(identity)]) + identity + rest
         changes[self._key] = _pack_numbers(length + 1, first, end + 1) + prefix
@@ -291,7 +304,7 @@ class StateDict(MappingContainer[K, V]):
         self._rows.update(self._deleting(key))
 
     def _deleting(self, key: K) -> Changes:
-        """Return the rows that delete a key, and join the gaps beside it."""
+        """Return the row changes that delete a key, and merge the adjacent deleted positions."""
         length, first, end, prefix = self._header()
         item, order = prefix + b"k" + self._identity(key), prefix + b"o"
         row = self._rows.get(item) if prefix else None
@@ -320,7 +333,11 @@ class StateDict(MappingContainer[K, V]):
         return changes
 
     def _walk(self, pinned: Pinned, step: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the order row of each item, with the key of the item's row."""
+        """Yield the row at each item's position, and the key of the row that has its value.
+
+        `step` is 1 for the order of insertion, and -1 for the reverse. Items that were deleted
+        after `pinned` was made are skipped.
+        """
         _, first, end, prefix = _parse(pinned.get(self._key))
         position, order, items = first if step > 0 else end - 1, prefix + b"o", prefix + b"k"
         while first <= position < end:
@@ -356,7 +373,7 @@ class StateDict(MappingContainer[K, V]):
         )
 
     def _reached(self, pinned: Pinned, order_row: bytes, item: bytes) -> V:
-        """Return the present value of an item that a walk has reached."""
+        """Return the value of an item in a loop as it is now, and not as it was in `pinned`."""
         if pinned.overwritten:
             return self[self._key_in(order_row)]
         return self._value(item, self._present(self._rows.get(item)))
@@ -383,17 +400,20 @@ class StateDict(MappingContainer[K, V]):
     def _stretch(
         self, start: int, stop: int, steps: int, most: int
     ) -> tuple[list[tuple[bytes, bytes, bytes]], int | None]:
-        """Walk `[start, stop)` for some steps or items; `start` may have fallen into a gap.
+        """Read the items at the positions `[start, stop)`, up to `steps` steps or `most` items.
+
+        The position `start` may have been deleted since the caller got it.
 
         Returns:
-            Order row, row key and row of each item; and where to resume, None when done.
+            For each item, the row at its position, the key of its value's row, and that row; and
+            the position to resume at, or None at the end.
         """
         _, first, end, prefix = self._header()
         position, stop, found = max(start, first), min(stop, end), list[Any]()
         for _ in range(steps):
             if position >= stop or len(found) == most:
                 break
-            row = self._rows.get(prefix + b"o" + _place(position))  # none inside a gap
+            row = self._rows.get(prefix + b"o" + _place(position))  # absent inside a gap
             if row and row[0]:
                 key = prefix + b"k" + row[1 : row[0] + 1]
                 found.append((row, key, self._present(self._rows.get(key))))
@@ -403,12 +423,16 @@ class StateDict(MappingContainer[K, V]):
         return found, position if position < stop else None
 
     def _page(self, start: int, steps: int, most: int) -> tuple[list[tuple[K, V]], int | None]:
-        """Return some items from a position on, and where to resume."""
+        """Return up to `most` items from the position `start` on, and the position to resume at."""
         found, resume = self._stretch(start, self._header()[2], steps, most)
         return [(self._key_in(row), self._values.unpack(one[8:])) for row, _, one in found], resume
 
     def _convert(self, start: int, stop: int, most: int) -> int | None:
-        """Store converted values for some positions; return where to resume, None when done."""
+        """Convert the values at the positions `[start, stop)` to the field's present type.
+
+        At most `most` values are converted. The result is the position to resume at, or None at the
+        end.
+        """
         (found, resume), column = self._stretch(start, stop, most, most), self._values
         for _, key, item in found:
             if item[8] != column.stamp:
@@ -417,7 +441,7 @@ class StateDict(MappingContainer[K, V]):
         return resume
 
     def _item_prefix(self) -> bytes:
-        """Return how the keys of the items' rows begin; nothing while there never was one."""
+        """Return the prefix of the keys of the items' rows; empty if there never was an item."""
         prefix = self._prefix()
         return prefix and prefix + b"k"
 
@@ -512,7 +536,7 @@ class StateSet(AbstractMutableSet[K]):
         self._items.pop(self._frozen(item) if type(item) in _SETS else item, None)
 
     def _frozen(self, item: Any) -> Any:
-        """Return what Python looks up in place of a set."""
+        """Return the `frozenset` that Python looks up in place of a set, except in a replay."""
         return item if cast("Container", self._items)._rows.is_replaying else frozenset(item)
 
     def clear(self) -> None:
@@ -520,11 +544,14 @@ class StateSet(AbstractMutableSet[K]):
         self._items.clear()
 
     def issuperset(self, other: Iterable[Any]) -> bool:
-        """Tell whether every item of another collection is here."""
+        """Tell whether every item of another collection is in this set."""
         return all(item in self for item in other)
 
     def intersection(self, *others: Iterable[Any]) -> set[K]:
-        """Return what all have; looks only at the items of a smaller first one."""
+        """Return the items that this set has in common with all other collections.
+
+        This set is read whole only if there is no other collection, or the first is a larger `set`.
+        """
         if not others or (isinstance(others[0], set) and len(others[0]) > len(self)):
             return set(self).intersection(*others)
         return {item for item in others[0] if item in self}.intersection(*others[1:])
@@ -540,11 +567,11 @@ class StateSet(AbstractMutableSet[K]):
             self.discard(item)
 
     def intersection_update(self, *others: Iterable[K]) -> None:
-        """Remove what is not in all others."""
+        """Remove the items that are missing from any of the other collections."""
         self &= self.intersection(*others)
 
     def symmetric_difference_update(self, other: Iterable[K]) -> None:
-        """Remove what both have, and add what only the other one has."""
+        """Remove the items that `other` has too, and add those that only `other` has."""
         self ^= StateSet(dict.fromkeys(other))
 
     def __repr__(self) -> str:
@@ -578,7 +605,7 @@ class StateList(Container, MutableSequence[V]):
         return at % length
 
     def _packed(self, values: Sequence[V], replaced: range) -> list[bytes]:
-        """Return the rows of values that take the place of some items."""
+        """Return the rows for values that replace the items at the indexes `replaced`."""
         rows, pack = [], self._values.pack
         try:
             for value in values:
@@ -592,7 +619,10 @@ class StateList(Container, MutableSequence[V]):
         return self._values.replacing_items(rows, [self._row(header, at) for at in replaced])
 
     def _splice(self, start: int, stop: int, new: list[bytes], also: Changes | None = None) -> None:
-        """Replace `[start, stop)` by rows, and move the shorter side; `also` changes with them."""
+        """Replace the items `[start, stop)` by the rows `new`, in one update with `also`.
+
+        If the length changes, the items before or after the range move, whichever are fewer.
+        """
         length, first, end, prefix = header = self._header()
         if start == stop and not new:
             return
@@ -689,13 +719,13 @@ class StateList(Container, MutableSequence[V]):
 
 
 class Discarded(IntEnum):
-    """Which items the order rows of a discarded container name."""
+    """The kind of a discarded container, which tells `collect` how to find its items' rows."""
 
     DICT, LIST, TABLE = range(3)
 
 
 def discard(rows: Overlay, key: bytes, *, is_list: bool) -> None:
-    """Empty the container under a key, and leave its rows to `collect`."""
+    """Empty the container whose header is at `key`; `collect` deletes its rows later."""
     length, first, end, prefix = _parse(rows.get(key))
     if length:
         leave_to_collect(rows, [(prefix, first, end, Discarded(is_list))], {key: None})
@@ -704,14 +734,17 @@ def discard(rows: Overlay, key: bytes, *, is_list: bool) -> None:
 def leave_to_collect(
     rows: Overlay, spans: Iterable[tuple[bytes, int, int, Discarded]], also: Changes
 ) -> None:
-    """Note the prefixes and positions of rows that nothing uses after some changes."""
+    """Queue ranges of unused rows for `collect` to delete, in one update with `also`.
+
+    Each span has the rows' prefix, their range of positions, and the kind of their container.
+    """
     garbage = StateList[Any](rows, GARBAGE)
     new = [PLAIN.pack([*one[:3], one[3].value]) for one in spans]
     garbage._splice(len(garbage), len(garbage), new, also)
 
 
 def collect(rows: Overlay, most: int) -> bool:
-    """Delete the rows of some discarded items; return whether more are left."""
+    """Delete the rows of about `most` items of cleared containers; tell whether more are left."""
     garbage = StateList[Any](rows, GARBAGE)
     while most > 0 and garbage:
         prefix, position, end, kind = garbage[0]
@@ -749,7 +782,7 @@ def span(header: bytes | None) -> list[int]:
 
 
 def copied(value: Any) -> Any:
-    """Return a value without containers of the state, which go on changing."""
+    """Return a value with plain copies in place of the state's containers, which may change."""
     copy = COPIES.get(type(value))
     return value if copy is None else copy(value)
 

@@ -2,9 +2,10 @@
 
 The identity map decodes a mutable value once per call, and returns the same object for each later
 read. When the outermost command ends, the map is flushed: each tracked value is encoded again, and
-stored if its row differs. A flat value, whose parts cannot change, is first compared with the
-objects that it held, which usually tells without encoding it. Those objects are immutable, so
-queries share them through a cache, and each builds its own value of them instead of decoding a row.
+stored if its row differs. A *flat* value, whose parts cannot change, is first compared with the
+objects that it held, which usually shows without encoding whether it has changed. Those objects are
+immutable, so queries share them through a cache, and each query builds its own value from them
+instead of decoding a row.
 """
 
 from __future__ import annotations
@@ -35,12 +36,16 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 Slot: TypeAlias = tuple[bytes, Any]
-"""The key of a field's row, and a place in the field."""
+"""Where a value is in the state: the key of its field's row, and its place within the field, such
+as a list position or a table's sort key.
+"""
 
 _SWEPT = 64
-"""A query evicts the values that it no longer uses each time it has loaded this many."""
+"""The number of values that a query loads between two evictions of those it no longer uses."""
 _MANY_HELD, _MANY_COMPARISONS = 100, 200_000
-"""A command that holds so many rows gets a warning after its lookups have compared so many."""
+"""A command gets a warning about quadratic time if it holds more than `_MANY_HELD` rows of a table,
+and its index lookups have checked such rows more than `_MANY_COMPARISONS` times in all.
+"""
 _QUADRATIC = (
     "%s takes quadratic time: it holds many rows of a table, and each index lookup checks them for "
     "changes in place. Hold the keys instead of the rows, or loop over values() without a list"
@@ -62,10 +67,15 @@ class Tracked:
     ) -> None:
         self.value, self.row, self.column, self.save = value, row, column, save
         self.contents = contents or (column.contents.take(value) if column.contents else None)
-        """The objects that a flat value held when it was equal to its row."""
+        """The objects that the value held when it was equal to its row; None if comparing them
+        would not show every change.
+        """
 
     def has_changed(self) -> bool:
-        """Tell whether the value differs from its row, which may be of an earlier schema."""
+        """Tell whether the value has changed since it was decoded from its row.
+
+        Different bytes do not prove a change, because the row may be from an earlier schema.
+        """
         contents = self.column.contents
         if contents and self.contents is not None:
             if contents.are_same(self.value, self.contents):
@@ -77,7 +87,10 @@ class Tracked:
 
 
 class _Call:
-    """The savepoint of an inner call: the slots that it has reached, and their undo logs."""
+    """What the identity map needs to roll back a call that another command or query has made.
+
+    It has the slots that the call has touched, and undo logs of their values and of its arguments.
+    """
 
     __slots__ = ("arguments", "objects", "reached")
 
@@ -87,7 +100,10 @@ class _Call:
 
 
 class IdentityMap:
-    """The mutable values that one machine has loaded, with savepoints like those of its rows."""
+    """Tracks the mutable values that one machine has loaded, to store their changes in place.
+
+    Like the rows, it has a savepoint for each nested call.
+    """
 
     def __init__(self) -> None:
         self._held: dict[Slot, Tracked] = {}
@@ -95,14 +111,18 @@ class IdentityMap:
         self._indexed: dict[bytes, dict[Any, tuple[Watch, int] | None]] = {}
         """For each table, the places whose values a command may change in place.
 
-        Each has a watch and the number of lookups before its first one; None after each read.
+        Each place has its `Watch`, and the value of `_lookups` when it was first watched. It has
+        None instead from each read of the value until the next index lookup.
         """
         self._lookups = self._comparisons = 0
         self._has_stored = False
         self.orders: dict[bytes, Mapping[str, Order]] = {}
-        """For each table, the orders that its lookups depend on."""
+        """For each table, by the key of its field's row, the sort orders of its keys and indexes.
+        """
         self.recent: list[Slot] | None = None
-        """The slots that a query has loaded since the last `_sweep`; None in a command."""
+        """The places of the values that a query has loaded since the last eviction; None in a
+        command.
+        """
         self.checks: list[Callable[[], None]] = []
         """The checks of unique indexes, which run when the outermost call ends."""
         self.queries = 0
@@ -119,7 +139,7 @@ class IdentityMap:
     def load(
         self, slot: Slot, row: bytes, column: Column, save: Callable[[Any, Any], object]
     ) -> Any:
-        """Return the value of a row: the same object until the command ends."""
+        """Return the decoded value of a row, which is the same object until the command ends."""
         tracked = self._note(slot) if self._calls else self._held.get(slot)
         if tracked is not None:
             return tracked.value
@@ -140,7 +160,7 @@ class IdentityMap:
         return tracked.value
 
     def _sweep(self, recent: list[Slot]) -> None:
-        """Evict the flat values that a query no longer uses, so that a scan needs little memory."""
+        """Evict the values that a query no longer refers to, so that a scan needs little memory."""
         held, references = self._held, _FEWEST_REFERENCES
         for slot in recent:
             tracked = held.get(slot)
@@ -154,19 +174,22 @@ class IdentityMap:
         self._held[slot], self._has_stored = tracked, True
 
     def take(self, slot: Slot) -> Tracked | None:
-        """Forget the value of a slot."""
+        """Stop tracking the value at a place, and return it; None if none was tracked there."""
         self._note(slot)
         return self._held.pop(slot, None)
 
     def take_all(self, field: bytes) -> dict[Slot, Tracked]:
-        """Forget the values of a field, and return them."""
+        """Stop tracking the values of a field, and return them."""
         taken = {slot: tracked for slot, tracked in self._held.items() if slot[0] == field}
         for slot in taken:
             self.take(slot)
         return taken
 
     def detached(self, field: bytes, held: dict[Slot, Tracked]) -> IdentityMap:
-        """Return a map for a detached container, given what `take_all` has returned."""
+        """Return a separate identity map for a container that an assignment has replaced.
+
+        `held` has the container's values, as `take_all` has returned them.
+        """
         own = IdentityMap()
         own._held, own.orders = held, self.orders
         if field in self._indexed:
@@ -181,8 +204,9 @@ class IdentityMap:
     def save_indexed(self, field: bytes) -> bool:
         """Store a table's changes in place before an index is read; return whether there were any.
 
-        A value stays watched while the command holds it. Finding that out costs more than asking
-        the watch, so it is done only after 1, 2, 4, 8 and so on lookups.
+        A value stays watched while the command holds a reference to it. Finding out whether it does
+        costs more than asking the watch for changes, so that is done only after 1, 2, 4, 8 and so
+        on lookups.
         """
         if self.queries or not (places := self._indexed.get(field)):
             return False
@@ -202,13 +226,16 @@ class IdentityMap:
         return has_saved
 
     def has_unsaved(self, field: bytes) -> bool:
-        """Tell whether `save_indexed` may have something to store."""
+        """Tell whether a table's values may have changes in place that its indexes lack."""
         if self.queries or not (places := self._indexed.get(field)):
             return False
         return any(one is None or one[0].has_changed() for one in places.values())
 
     def _save_and_watch(self, field: bytes, place: Any) -> bool:
-        """Store a value if it has changed, and say so; watch it again if the command holds it."""
+        """Store a table's value if it was changed in place, and return whether it was.
+
+        If the command still holds a reference to the value, it is watched for further changes.
+        """
         places, tracked = self._indexed[field], self._held.get((field, place))
         # The old watch goes first, because its references would count as the command's.
         since, places[place] = (places[place] or (None, self._lookups))[1], None
@@ -221,10 +248,11 @@ class IdentityMap:
                 tracked.save(place, tracked.value)
                 tracked = Tracked(tracked.value, row, tracked.column, tracked.save)
                 self.put((field, place), tracked)
-        except (TypeError, ValueError):  # it may be right by the end of the command
+        except (TypeError, ValueError):  # the value may be valid by the end of the command
             warn(WarningKind.INVALID_ROW)
             return False
-        # An inherited index has no types, and only stored names as paths.
+        # An index inherited from an earlier version has no types, and its paths have only stored
+        # names, so the whole value is watched.
         orders = self.orders[field].values()
         paths = {path if one.types else () for one in orders for path in one.paths}
         if (watch := Watch(tracked.value, paths)).is_held(_FEWEST_REFERENCES):
@@ -259,13 +287,13 @@ class IdentityMap:
             self.save_indexed(field)
 
     def begin(self, arguments: Iterable[Any]) -> None:
-        """Begin an inner call."""
+        """Make a savepoint for a call from within another command or query."""
         self._calls.append(call := _Call())
         if self._held:  # otherwise no argument is a part of the state
             call.arguments.record(arguments)
 
     def has_changed(self) -> bool:
-        """Tell whether the inner call has changed a part of the state in place."""
+        """Tell whether the innermost nested call has changed a part of the state in place."""
         call = self._calls[-1]
         loaded = [self._held.get(slot) for slot, before in call.reached.items() if before is None]
         if call.objects.changed_beyond_caches() or any(one and one.has_changed() for one in loaded):
@@ -279,7 +307,7 @@ class IdentityMap:
         return found.keys()
 
     def release(self) -> None:
-        """End an inner call that has succeeded."""
+        """End a nested call that has succeeded, and pass its undo records to the call around it."""
         call = self._calls.pop()
         if self._calls:
             outer = self._calls[-1]
@@ -303,8 +331,11 @@ class IdentityMap:
                     self.note_indexed(*slot)
         arguments = call.arguments.changed()
         call.objects.restore(call.objects.changed())
-        call.arguments.restore(call.arguments.changed())  # last, since they were recorded first
-        if arguments:  # arguments outside the state keep their changes, such as a list of errors
+        # The arguments are restored last, because they were recorded first, and so have the oldest
+        # contents.
+        call.arguments.restore(call.arguments.changed())
+        # Arguments that are no part of the state, such as a list of errors, keep their changes.
+        if arguments:
             arguments.restore(arguments.keys() - self._objects())
 
 
@@ -404,7 +435,7 @@ class TrackingList(_Tracking, StateList[V]):
             at += 1
 
     def _splice(self, start: int, stop: int, new: list[bytes], also: Changes | None = None) -> None:
-        """Splice the rows, and move the tracked values along with their items."""
+        """Replace a range of items, and move the tracked values of the items that shift."""
         length, first, *_ = self._header()
         super()._splice(start, stop, new, also)
         shift, growth = self._header()[1] - first, len(new) - (stop - start)

@@ -41,45 +41,61 @@ Keys: TypeAlias = dict[bytes, bool]
 
 _SEVERAL = frozenset([list, set, frozenset])
 _PLAIN = frozenset([int, str])
-"""The sort keys of these types depend on no enum and no named tuple."""
+"""The classes whose values give their sort keys directly, with no enum or named tuple to convert.
+"""
 _NONE = sort_key(None)
 
 
 @attrs.frozen
 class Order:
-    """What entries are sorted by: a table's keys, or some fields of its values."""
+    """The sort order of a table's keys or of one index; it makes sort keys and checks lookups."""
 
     name: str = ""
-    """Of an index, such as `"show,buyer.email"`, with the stored names of the fields."""
+    """The stored name of the index, such as `"show,buyer.email"`; empty for the order of the keys.
+    """
     paths: tuple[tuple[str, ...], ...] = ()
-    """Of the fields, with the names that the class has."""
+    """The path to each indexed field, with the names that the class has, not the stored ones."""
     is_unique: bool = False
     is_compound: bool = False
-    """Whether it sorts tuples."""
+    """Whether the sorted values are tuples, as for an index on several fields."""
     types: tuple[tuple[Type, ...], ...] = attrs.field(default=(), eq=False)
-    """What each field may hold, or the key; nothing where that is not known."""
+    """The types that each indexed field, or the table's key, may hold; empty where they are not
+    known.
+    """
     enums: tuple[type[Enum] | None, ...] = ()
-    """For each part, the enum whose members a lookup may give by their values."""
+    """For each indexed field or part of the key, its enum class, if any. A lookup may give a member
+    of that enum by its value.
+    """
     values: SortValues = attrs.field(factory=dict)
-    """Those that are in force."""
+    """The values that enum members sort as, according to the stored schema."""
     names: dict[type, str] | None = None
     """The stored name of each enum in the types."""
     stored: Tuples | None = None
-    """The named tuples in the stored sort keys."""
+    """Describes the named tuples in the stored sort keys; None if there are none."""
     own: Tuples | None = None
-    """Those of the class, if they have other fields."""
+    """Describes the named tuples as the class declares them, if their fields differ from the stored
+    ones; otherwise None.
+    """
     reads_values: bool = True
-    """False unless `keys_of` gives the stored sort key."""
+    """Whether `keys_of` can make the stored sort keys from a decoded value. If not, `keys_in` has
+    to make them from the encoded data.
+    """
     is_nullable: bool = attrs.field(default=False, eq=False)
     """Whether a sort key, or a part of one, may be None."""
     _plain: frozenset[type] = attrs.field(init=False, eq=False, repr=False)
-    """The classes of the lookups that need neither a conversion nor a check."""
+    """The classes of lookup values, among `int` and `str`, that need neither a conversion nor a
+    check.
+    """
     _has_plain_tuples: bool = attrs.field(init=False, eq=False, repr=False)
-    """Whether a tuple of integers and text is stored as it is given."""
+    """Whether the sort key of a tuple of integers and text can be made directly, because no part
+    has to become an enum member or a named tuple.
+    """
     _plain_bounds: set[tuple[type, ...]] = attrs.field(
         init=False, eq=False, repr=False, factory=set
     )
-    """The classes in each such short tuple that has passed as a bound, which only they decide."""
+    """The item classes of each short tuple of integers and text that `bound` has accepted. Only the
+    classes decide whether such a tuple is a valid bound, so the check is not repeated.
+    """
 
     @_plain.default
     def _plain_classes(self) -> frozenset[type]:
@@ -94,19 +110,23 @@ class Order:
 
     @classmethod
     def named(cls, name: str, is_unique: bool) -> Order:
-        """Return the order of an index."""
+        """Return the order of an index of which only the name is known, and not the types."""
         paths = paths_in(name)
         return cls(name, paths, is_unique, len(paths) > 1, is_nullable=True)
 
     @property
     def label(self) -> str:
-        """The name as the class declares it."""
+        """The name of the index as the class declares it, for messages."""
         return ",".join(map(".".join, self.paths))
 
     def between(
         self, shapes: Sequence[Shape], values: SortValues, names: Mapping[type, str]
     ) -> Order:
-        """Return it for values of the class, given the stored shape and then the class's."""
+        """Return a copy of this order that makes the stored sort keys from the class's values.
+
+        `shapes` has the stored shape, and then the shape of the class. `values` says what enum
+        members sort as, and `names` has the stored name of each enum.
+        """
         tuples = [Tuples.at(shape, paths_in(self.name), values) for shape in shapes]
         classes = enums.classes_in(chain(*self.types))
         known = {cls: names.get(cls, cls.__name__) for cls in classes} if self.types else None
@@ -116,7 +136,7 @@ class Order:
         return attrs.evolve(order, own=tuples[1], reads_values=False)
 
     def keys_of(self, value: Any) -> Keys:
-        """Return the sort keys of a stored value, each with whether no other value may have it."""
+        """Return a row's sort keys in this index, each with whether it has to be unique."""
         parts = []
         for path in self.paths:
             part = value
@@ -126,7 +146,7 @@ class Order:
         return self._keys(parts)
 
     def keys_in(self, shape: Shape, data: Any) -> Keys:
-        """Return `keys_of` for the data of a value, without its class."""
+        """Return a row's sort keys as `keys_of` does, but from its data, without its class."""
         return self._keys([sortable_at(shape, data, path) for path in paths_in(self.name)])
 
     def _keys(self, parts: list[Any]) -> Keys:
@@ -161,7 +181,7 @@ class Order:
         raise TypeError(f"expected {self._expected()}, observed {value!r:.80}")
 
     def key(self, given: Any) -> bytes:
-        """Return the sort key of a row's key, or of a lookup that may be of any kind."""
+        """Return the sort key of a table's key, without checking that its kind fits the table."""
         if type(given) in self._plain:
             return sort_key(given)
         if self._has_plain_tuples and type(given) is tuple and _PLAIN.issuperset(map(type, given)):
@@ -176,7 +196,7 @@ class Order:
         return self._key(tuple(map(self._member, range(len(given)), given)))
 
     def bound(self, given: Any) -> bytes:
-        """Return the sort key of what a caller looks for; raise TypeError for the wrong kind."""
+        """Return the sort key of a lookup or a range's bound; raise TypeError for a wrong kind."""
         if type(given) in self._plain:
             return sort_key(given)
         classes = tuple(map(type, given)) if type(given) is tuple else None
@@ -190,7 +210,7 @@ class Order:
         return self._as_stored(key)
 
     def prefix(self, leading: Sequence[Any]) -> bytes:
-        """Return how the sort keys with some first parts begin."""
+        """Return the prefix of the sort keys whose first parts are the values `leading`."""
         if self.is_compound and len(leading) <= (len(self.paths) or len(leading)):
             return self.bound(tuple(leading))[:-1]
         if len(leading) != 1:
@@ -211,7 +231,10 @@ class Order:
         return len(key) <= len(self.types) and all(map(_can_hold, self.types, key))  # type: ignore[arg-type]  # a tuple's
 
     def split(self, keys: bytes) -> bytes:
-        """Return what follows the first sort key of a cursor; ValueError if that is of no row."""
+        """Return what follows the first sort key in a page's cursor.
+
+        Raise ValueError if that sort key is of a kind that no row can have in this order.
+        """
         key, end = parse(keys)
         is_tuple = not self.is_compound or isinstance(key, list)
         if not (is_tuple and (self.own is not None or self._is_comparable(key))):
@@ -224,8 +247,11 @@ class Order:
         return joined(self.stored.refit(parse(key)[0], self.own))
 
     def renewed(self, keys: bytes) -> tuple[bytes, bytes]:
-        """Split off the first sort key of a cursor; its tuples may have gained fields since."""
-        with suppress(ValueError, RecursionError):  # a client has made it up
+        """Return the first sort key of a page's cursor in its present form, and the other bytes.
+
+        The named tuples in that sort key may have gained fields since the cursor was made.
+        """
+        with suppress(ValueError, RecursionError):  # a client has made the cursor up
             key, end = parse(keys)
             return joined(self.stored.refit(key, None) if self.stored else key), keys[end:]
         return keys, b""
@@ -243,7 +269,11 @@ class Unenforced:
     is_strict: bool
 
     def note(self, rows: Overlay, column: Column, old: bytes | None, new: bytes) -> None:
-        """Tell the evaluator if a row gets a new value in one; a strict machine refuses that."""
+        """Set `rows.unenforced_index` if a row gets a new value in one of these unique indexes.
+
+        The node then tries to deploy the index first, and warns if it cannot. A strict machine also
+        raises `NotInForceError` here.
+        """
         for order in () if rows.is_replaying else self.orders:
             if old and _values_in(order, column, old) == _values_in(order, column, new):
                 continue
@@ -255,12 +285,12 @@ class Unenforced:
 def _values_in(order: Order, column: Column, packed: bytes) -> Keys:
     try:
         return order.keys_of(column.unpack(packed))
-    except (NewerDataError, TypeError, ValueError):  # then any change of the row counts
+    except (NewerDataError, TypeError, ValueError):  # unreadable, so any change of the row counts
         return {packed: True}
 
 
 def _can_hold(types: Sequence[Type], key: Parsed) -> bool:
-    """Tell whether Python could compare the value of a sort key with those of some type."""
+    """Tell whether Python could compare a sort key's value with the values of one of `types`."""
     if not types or key == _NONE:
         return True
     for type_ in types:
@@ -278,7 +308,7 @@ def _can_hold(types: Sequence[Type], key: Parsed) -> bool:
 
 
 def paths_in(name: str) -> tuple[tuple[str, ...], ...]:
-    """Return the fields in the name of an index."""
+    """Split an index's name, such as `"show,buyer.email"`, into the paths of its fields."""
     return tuple(tuple(path.split(".")) for path in name.split(",")) if name else ()
 
 
@@ -304,7 +334,10 @@ class Declared:
 
 
 def orders_of(declared: Declared, key: Type, value: Type) -> dict[str, Order]:
-    """Return the order of each index, and under no name that of the keys; or raise TypeError."""
+    """Return the order of each declared index by its name, and under "" the order of the keys.
+
+    Raise TypeError if the key or an indexed field is missing or cannot be sorted.
+    """
     _require_sortable(key, "the key")
     is_tuple = all(issubclass(cls, tuple) for cls in key.classes)
     parts = key.parts if is_tuple and not isinstance(key, OneOf) else [key]
@@ -364,7 +397,10 @@ def can_index(shape: Shape, name: str) -> bool:
 
 
 def _types_at(type_: Type, path: Sequence[str]) -> list[Type]:
-    """Return the types of a field in each member of a union; none for a key of a dict."""
+    """Return the types of the field at `path`, with one for each member of a union on the way.
+
+    The result is empty if the path leads through a dict, because the type is then not known.
+    """
     if not path:
         if isinstance(type_, Document):
             _require_sortable(type_, "an indexed field")
@@ -383,7 +419,7 @@ def _types_at(type_: Type, path: Sequence[str]) -> list[Type]:
 
 
 def _items_of(type_: Type) -> list[Type]:
-    """Return the types of a field's entries: for a list or set, that of its items."""
+    """Return the types that an index on a field sorts; for a list or set, that of its items."""
     if isinstance(type_, OneOf) and any(one.kind in SEVERAL for one in type_.parts):
         return [*chain(*map(_items_of, type_.parts))]
     return [*type_.parts] if type_.kind in SEVERAL else [type_]

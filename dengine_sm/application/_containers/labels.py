@@ -10,15 +10,17 @@ from dengine_sm.application._types.base import NewerDataError
 WRONG_VALUE = (TypeError, ValueError)
 _MASK = "<secret>"
 _SHOWN = re.compile(r"(?s)(?<=, observed ).*|^.*(?= takes \d+ bytes)|^(?!.*, observed ).*")
-"""What may show the value in a message: its usual place, or else all of it."""
+"""Matches the part of an error message that may show a secret value. That is the value's usual
+place, or the whole message if it has no such place.
+"""
 
 
 class Label(NamedTuple):
-    """How errors name a field; without a name, they stay as they are."""
+    """Adds the name of a machine's field to error messages; without a name, it changes nothing."""
 
     name: str = ""
     hides_keys: bool = False
-    """Whether its keys, or the items of a set, are secret."""
+    """Whether the field's keys, or the items of a set, are secret."""
 
     def add_field(self, error: Exception) -> None:
         """Name the field in an error."""

@@ -82,7 +82,9 @@ TASK_TRACE = b"\x01task trace "
 ITEMS = b"\x03"
 
 LONGEST_IDENTITY = 64
-"""Longer ones are hashed, on every engine alike."""
+"""The most bytes of an item's key or a field's name that appear in the key of a row. A longer one
+is replaced by its hash, on every engine alike.
+"""
 LONGEST_KEY = len(ITEMS) + 9 + 1 + LONGEST_IDENTITY
 
 _CACHE_BYTES = 8 << 20
@@ -90,12 +92,15 @@ _OBJECT_BYTES = 200
 
 
 def shortened(identity: bytes) -> bytes:
-    """Return bytes for a key; no CBOR item and no text begins as a hashed one does."""
+    """Return bytes unchanged for use in a row's key, or their hash if they are too long.
+
+    A hash begins with the byte 0xff, as no CBOR item and no text does, so the forms cannot collide.
+    """
     return identity if len(identity) <= LONGEST_IDENTITY else b"\xff" + sha256(identity).digest()
 
 
 class _Heads(dict[int, bytes]):
-    """The CBOR heads of one major type, by length."""
+    """Maps a length to the bytes that begin a CBOR item of one major type, and caches them."""
 
     def __init__(self, major: int) -> None:
         self._major = major
@@ -110,7 +115,7 @@ _BYTES, _ARRAY = _Heads(2), _Heads(4)
 
 
 def encode_strings(strings: Sequence[bytes]) -> bytes:
-    """Return what `encode` does for an array of byte strings, in half the time."""
+    """Encode an array of byte strings to the same CBOR as `encode`, in half the time."""
     row = [_ARRAY[len(strings)]]
     for one in strings:
         row += _BYTES[len(one)], one
@@ -128,7 +133,10 @@ def field_name(key: bytes) -> str:
 
 
 def last_key_row(field: bytes) -> bytes:
-    """Return the key of the row that keeps a table from using a key again, given its field's."""
+    """Return the key of the row with a table's highest used integer key, given the field's key.
+
+    That row keeps the table from generating a key twice.
+    """
     return b"\x01#" + field[1:]
 
 
@@ -139,7 +147,10 @@ def read(rows: Rows, key: bytes, default: Any = None) -> Any:
 
 
 class Cache:
-    """Decoded values by their rows, for all fields and threads; the older half goes when full."""
+    """A cache of decoded values by the bytes of their rows, which all fields and threads share.
+
+    When it is full, the older half is dropped.
+    """
 
     def __init__(self) -> None:
         self._newer: dict[Any, Any] = {}
@@ -150,7 +161,7 @@ class Cache:
     def is_repeated(self, row: bytes) -> bool:
         """Note that a row is read, and tell whether it was read lately.
 
-        Storing and evicting a value costs as much as decoding it, so it pays only for such rows.
+        Caching and evicting a value costs as much as decoding it, so only repeated rows are cached.
         """
         if (mark := hash(row)) in self._seen:
             return True
@@ -161,21 +172,21 @@ class Cache:
         return False
 
     def get(self, key: tuple[Any, bytes], default: Any = None) -> Any:
-        """Return what was stored for a reader and a row, or the default."""
+        """Return what is cached for `key`, a pair of a decoder and a row; or else the default."""
         value = self._newer.get(key, default)
         if value is default and (value := self._older.get(key, default)) is not default:
             self.put(key, value)
         return value
 
     def put(self, key: tuple[Any, bytes], value: Any) -> None:
-        """Store something for a reader and a row."""
+        """Cache a value for `key`, which is a pair of a decoder and a row."""
         self._newer[key] = value
         self._bytes += len(key[1]) + _OBJECT_BYTES
         if self._bytes > _CACHE_BYTES // 2:
             self._older, self._newer, self._bytes = self._newer, {}, 0
 
     def cached(self, decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-        """Return a function that decodes a row only if it has not lately."""
+        """Wrap `decode` so that it returns the cached value of a row that was decoded lately."""
 
         def lookup(row: bytes) -> Any:
             if (value := self.get(key := (decode, row), self)) is self:
@@ -186,13 +197,16 @@ class Cache:
 
 
 class Column:
-    """Turns the values of one field into rows, each behind a stamp that tells its conversion.
+    """Encodes the values of one field as rows, and decodes them.
+
+    Each row begins with a *stamp* byte, which tells how many conversions of the field's type its
+    value has gone through.
 
     Args:
-        codec: of the values.
+        codec: the codec of the values.
         stamp: how often the field's type was converted.
-        cache: for values that are slow to decode.
-        max_bytes: of one encoded value.
+        cache: a cache of decoded values, for values that are slow to decode.
+        max_bytes: the size limit of one encoded value.
     """
 
     def __init__(
@@ -201,19 +215,27 @@ class Column:
         self.codec = codec
         self.stamp = stamp
         self.earlier: dict[int, Callable[[Any], Any]] = {}
-        """For each earlier stamp that rows may have: what decodes and converts them."""
+        """For each earlier stamp that rows may still have, the function that decodes such a row's
+        data and converts the value to the present type.
+        """
         self.stored: Shape = ScalarShape("", "")
         """The shape that the stored schema has for the values."""
         self.marked: Shape | None = None
-        """The merged shape, if stored records have fields that their classes do not have."""
+        """The values' shape with the stored fields that the classes lack marked as unknown; None if
+        there are no such fields.
+        """
         self.is_behind = False
-        """Newer code has extended the type; otherwise such fields are about to be dropped."""
+        """Whether newer code has extended the stored types. If not, any stored fields that the
+        classes lack are about to be dropped.
+        """
         self.contents: Contents | None = None
-        """See `Type.contents`."""
+        """The functions that notice a change in place without encoding; see `Type.contents`."""
         self.contents_cache: Cache | None = None
-        """Has the contents of the mutable values that queries have read, if they can be rebuilt."""
+        """Caches the objects within the mutable values that queries have read, so that a query can
+        rebuild a value without decoding. It is None if the values cannot be rebuilt.
+        """
         self.type: Type | None = None
-        """Of the values; None for the node's own containers."""
+        """The type of the values; None for the node's own containers."""
         self.unpack = cache.cached(self._unpack) if cache else self._unpack
         self._head = bytes([stamp])
         self._max_bytes = max_bytes
@@ -238,12 +260,12 @@ class Column:
             raise NewerDataError(f"only newer code can read a stored value: {exc}") from None
 
     def data_in(self, row: bytes) -> Any:
-        """Return the data of a row, in the form that is in force."""
+        """Return the CBOR data of a row, converted to the field's present type if it is older."""
         is_converted = row[0] == self.stamp
         return decode_prefix(row[1:]) if is_converted else self.codec.encode(self.unpack(row))
 
     def replacing(self, row: bytes, old: bytes | None) -> bytes:
-        """Return what to store for a row from `pack`: it keeps the unknown fields of an old one."""
+        """Return a row from `pack`, with the fields that the class lacks taken from row `old`."""
         if self.marked is None:
             return row
         if old and old[0] != self.stamp and not self.is_behind:
@@ -252,7 +274,7 @@ class Column:
         return self._head + encode(data)
 
     def replacing_items(self, rows: Sequence[bytes], old: Sequence[bytes]) -> list[bytes]:
-        """Return `replacing` for some items of a list."""
+        """Return rows for list items, with the fields that the class lacks taken from `old`."""
         assert self.marked is not None
         new, before = [*map(self.data_in, rows)], [*map(self.data_in, old)]
         items = kept_items(self.marked, new, before, is_ordered=True)
@@ -264,4 +286,4 @@ def _same(value: Any) -> Any:
 
 
 PLAIN = Column(Codec(_same, _same))
-"""For the node's own containers, whose values are CBOR's data."""
+"""The column of the node's own containers, whose values are CBOR's data and need no codec."""

@@ -37,9 +37,13 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 Walk: TypeAlias = Callable[[bool], Reader]
-"""Returns a reader of the table as it is now, given whether it has to pin the rows."""
+"""A function that returns a reader of the table as it is now. Its argument says whether the reader
+has to pin the rows, because the table may change while it is read.
+"""
 Renew: TypeAlias = Callable[[bytes], bytes]
-"""Returns the present form of an entry that a cursor holds; raises ValueError for another kind."""
+"""A function that converts the index entry in a page's cursor to its present form. It raises
+ValueError for an entry of another kind of selection.
+"""
 
 
 @dataclass(frozen=True)
@@ -88,13 +92,15 @@ class Selection(Rows, Generic[K, V]):
 
     _form = ITEMS
     _undecided: tuple[bytes, ...] = ()
-    """The prefixes of the undecided entries. An entry is undecided if it is in the range only
-    because None sorts first: SQL would compare its NULL with a bound, and get UNKNOWN.
+    """The prefixes of the entries that are in the range only because None sorts first. They are
+    called undecided, because SQL would compare their NULL with a bound, and get UNKNOWN.
     """
     _order = Order()
-    """Names the index in the warning about such an entry."""
+    """The order of the selection, which names the index in the warning about None in a range."""
     _waiting: list[Any] | None = None
-    """The entries and the reader of the latest loop, until it begins."""
+    """The entries and the reader of the latest loop over the selection. The loop empties this list
+    when it reads its first row.
+    """
 
     def __init__(
         self,
@@ -105,7 +111,7 @@ class Selection(Rows, Generic[K, V]):
         renew: Renew = bytes,
         skip: object = None,  # a released name
     ) -> None:
-        """Bind it to a table; `range` and `find` do this."""
+        """Make a selection of a table; `range` and `find` call this."""
         self._open, self._reverse, self._renew = walk, reverse, renew
         self._spans: Spans = ((start, stop),)
 
@@ -117,7 +123,11 @@ class Selection(Rows, Generic[K, V]):
         return chain(self._checked(entries, reverse), entries) if self._undecided else entries
 
     def _checked(self, entries: Iterator[bytes], reverse: bool) -> Iterator[bytes]:
-        """Yield entries until one has raised the warning about None, or none of the others can."""
+        """Yield entries, and warn at the first that is in the range only because of a None.
+
+        Stop after that entry, or when no such entry can follow; the caller reads the rest
+        unchecked.
+        """
         undecided = self._undecided
         last = END if reverse else max(undecided)
         for entry in entries:
@@ -145,7 +155,7 @@ class Selection(Rows, Generic[K, V]):
         return count, rest
 
     def _lookup(self, reader: Reader, key: object) -> list[bytes]:
-        """Return the selected entries of a key."""
+        """Return those index entries of the row with this key that are within the selection."""
         spans = self._spans
         found = [one for one in reader.entries_of(key) if any(a <= one < b for a, b in spans)]
         if found and all(one.startswith(self._undecided) for one in found):
@@ -164,13 +174,14 @@ class Selection(Rows, Generic[K, V]):
         return self.count()
 
     def _count_ahead(self, reader: Reader, waiting: list[Any]) -> int:
-        """Count the entries of a loop that has not begun, and leave them to it.
+        """Count the entries of a loop that has not begun, and keep them in a list for that loop.
 
         `list` asks for the length between `iter` and the first row, and so both share one walk.
         """
         try:
             waiting[0] = entries = [*waiting[0]]
-        except TypeError:  # `list` ignores it, so the loop has to meet it again
+        # `list` ignores a TypeError from `len`, so the loop has to raise the error again.
+        except TypeError:
             waiting[0] = self._entries(reader, self._spans, self._reverse)
             raise
         return len(entries)
@@ -305,7 +316,7 @@ class Index(Generic[K, V]):
         renew: Renew = bytes,
         skip: object = None,  # a released name
     ) -> None:
-        """Bind it to a table; `Table.index` does this."""
+        """Make an index of a table; `Table.index` calls this."""
         self._open, self._order, self._renew = walk, order, renew
 
     def range(

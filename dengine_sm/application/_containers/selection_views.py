@@ -30,13 +30,13 @@ _SHOWN = 20
 
 
 class Rows:
-    """The selected rows in one form, by their positions."""
+    """The base of a `Selection` and its views: the selected rows as keys, values or items."""
 
     __slots__ = ()
     _form: ClassVar[Form]
 
     def _source(self, *, pins: bool = False) -> tuple[Any, Reader]:
-        """Return the selection, and the reader to use; `pins` if changes may come meanwhile."""
+        """Return the selection and its reader; `pins` says that the table may change meanwhile."""
         raise NotImplementedError
 
     def _from(self, offset: int, *, is_backwards: bool = False) -> Iterator[Any]:
@@ -94,7 +94,7 @@ class Rows:
 
 
 class _Use(Enum):
-    """How a view was used first, which decides where its loops begin."""
+    """How a view of a selection was used first, which decides where a loop over it begins."""
 
     NOT_YET = auto()
     LOOP = auto()
@@ -108,9 +108,9 @@ _NOT_YET, _LOOP, _COLLECTION, _ITERATOR = _Use
 class _View(Rows, Generic[T]):
     """The rows that were selected when the view was made, without those deleted since.
 
-    Released programs take batches from a view until one is empty, which looks like several whole
-    loops. So loops start again only in a strict machine, which no released program has, or once
-    `list` or `sorted` has asked for the length.
+    Programs written for earlier releases take batches from a view until a batch is empty, which
+    looks like several whole loops. So a second loop starts at the first row only in a strict
+    machine, which those programs do not have, or once `list` or `sorted` has asked for the length.
     """
 
     __slots__ = ("_is_of_call", "_loop", "_reader", "_selection", "_use", "_waiting")
@@ -120,12 +120,12 @@ class _View(Rows, Generic[T]):
         self._selection, self._reader, self._use = selection, reader, self._first_use
         self._is_of_call: bool = reader._table._rows.has_savepoint
         self._loop: Any = None
-        """The generator of the latest loop."""
+        """The generator of the latest loop over this view."""
         self._waiting: list[Any] | None = None
-        """Its entries, until it begins."""
+        """A list with the entries of the latest loop, which that loop empties when it begins."""
 
     def _source(self, *, pins: bool = False) -> tuple[Any, Reader]:
-        if self._has_outlived_call():  # as in the field of a rejection
+        if self._has_outlived_call():  # for example, as a field of a rejection
             return self._selection, self._selection._open(pins)
         return self._selection, self._reader
 
@@ -183,7 +183,7 @@ class _View(Rows, Generic[T]):
 
 
 class _Iterator(_View[T]):
-    """A view that is also an iterator."""
+    """A view of a selection that also supports `next`, as an iterator does."""
 
     __slots__ = ()
 
@@ -200,7 +200,10 @@ class _Iterator(_View[T]):
         self._loop, self._use = iter(()), _ITERATOR
 
     def _rest(self) -> Selected:
-        """Return what a loop would yield, without using it up; after a whole loop, all rows."""
+        """Return a list of the rows that are left, without using up the view.
+
+        That is all rows, also after a whole loop, unless the view has been used as an iterator.
+        """
         if self._use is not _ITERATOR:
             return self._copy()
         if self._has_outlived_call():
@@ -240,7 +243,7 @@ class _SetLike(_View[T]):
     __rsub__ = _set_operator(operator.sub, is_reflected=True)
 
     def isdisjoint(self, other: Iterable[Any]) -> bool:
-        """Tell whether nothing of another collection is here."""
+        """Tell whether the view has no item in common with another collection."""
         return not any(one in self for one in other)
 
     def __eq__(self, other: object) -> bool:

@@ -16,7 +16,7 @@ Spans: TypeAlias = Sequence[tuple[bytes, bytes]]
 """Ascending, disjoint intervals `[start, stop)` of entries."""
 
 END = b"\xff"
-"""Follows every sort key, and every part of one."""
+"""A byte that sorts after every sort key, and after every part of a sort key."""
 _NONE, _AFTER_NONE = sort_key(None), b"\x02"
 
 
@@ -28,12 +28,15 @@ def clipped(spans: Spans, start: bytes, stop: bytes) -> Spans:
 
 
 def span_of(prefix: bytes) -> tuple[bytes, bytes]:
-    """Return the span of the entries that begin with a prefix, whose last part is None."""
+    """Return the interval of the entries that begin with `prefix`, which has to end with None."""
     return prefix, prefix[:-1] + _AFTER_NONE
 
 
 def undecided_in(low: bytes, high: bytes, is_compound: bool) -> tuple[bytes, ...]:
-    """Return how those entries of `[low, high)` begin that a bound compares with their None."""
+    """Return the prefixes of the entries that are in `[low, high)` only because None sorts first.
+
+    For these entries, SQL would compare a NULL with a part of a bound.
+    """
     if low[:1] != TUPLE and high[:1] != TUPLE:
         return (_NONE,) if not low and high != END else ()
     below, above = _undecided(low, high, is_compound, with_own=False)
@@ -41,7 +44,10 @@ def undecided_in(low: bytes, high: bytes, is_compound: bool) -> tuple[bytes, ...
 
 
 def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> Spans:
-    """Return the spans for which SQL finds a range true, or with `include_none` not false."""
+    """Return the intervals of entries for which SQL finds a range's condition true.
+
+    With `include_none`, they also have the entries for which a NULL makes the condition unknown.
+    """
     below, above = _undecided(low, high, is_compound, with_own=not include_none)
     if not (below or above):  # a range without bounds is about the first field
         below = above = (TUPLE * is_compound + _NONE,)
@@ -58,13 +64,13 @@ def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> 
 def _undecided(
     low: bytes, high: bytes, is_compound: bool, *, with_own: bool
 ) -> tuple[tuple[bytes, ...], ...]:
-    """Return for each bound how the entries begin that it cannot be compared with.
+    """Return, for each bound, the prefixes of the entries that have None where it has a value.
 
     Args:
-        low: a sort key, or nothing.
-        high: a sort key, or `END`.
+        low: the sort key of the lower bound, or empty without one.
+        high: the sort key of the upper bound, or `END` without one.
         is_compound: whether every entry is a tuple.
-        with_own: whether that includes the parts in which the bound has None itself.
+        with_own: whether to include the parts in which the bound has None itself.
     """
     parts = [[*_parts(parse(one)[0], 0)] if one not in (b"", END) else [] for one in (low, high)]
     ends = [end for _, end in parts[0] + parts[1] if end]
@@ -82,7 +88,10 @@ def _undecided(
 
 
 def _parts(key: Parsed, at: int) -> Iterator[tuple[int, int]]:
-    """Yield the offset and end of a sort key and of all its parts; the end of a tuple is 0."""
+    """Yield the start and end offsets of a parsed sort key, and of its parts at any depth.
+
+    For a tuple, 0 is yielded in place of the end.
+    """
     yield at, at + len(key) if isinstance(key, bytes) else 0
     if not isinstance(key, bytes):
         at += len(TUPLE)

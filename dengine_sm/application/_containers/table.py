@@ -4,9 +4,10 @@
     prefix "k" sort key     [key, value], each as its column packs it
     prefix "o" number       the pages of a `Tree`
 
-The tree without a name has the sort keys of the keys. An entry of an index is the sort key of its
-fields, that of the key, and the length of the latter. Every change is one `Overlay.update`,
-except that a command defers new entries until their tree is read or the command ends.
+The tree without a name has the sort keys of the table's keys. An entry of an index consists of the
+sort key of the row's indexed fields, the sort key of the row's key, and the length of that second
+sort key. Every change is one `Overlay.update`, except that a command defers new entries until their
+tree is read or the command ends.
 """
 
 from __future__ import annotations
@@ -120,7 +121,7 @@ class Table(MappingContainer[K, V]):
         loans: IdentityMap | None = None,  # a released name
         unenforced: Unenforced | None = None,
     ) -> None:
-        """Bind it to rows; a machine does this for its fields."""
+        """Make a table on the rows of a state; a machine does this for its fields."""
         super().__init__(rows, key, values, pending)
         self._keys, self._orders, self._in_force = keys, orders, in_force
         self._identity_map, self._unenforced = loans, unenforced
@@ -140,7 +141,10 @@ class Table(MappingContainer[K, V]):
         return _LENGTH.unpack_from(row)[0], trees, unready
 
     def _trees(self) -> tuple[Mapping[str, bytes], Sequence[str]]:
-        """Return the header without its length, on which a lookup does not depend."""
+        """Return the prefix of each tree by its name, and the names of the unfinished indexes.
+
+        The length in the header is not read, so that a lookup does not depend on it.
+        """
         return _trees_in(self._rows.get_from(self._key, _LENGTH.size))
 
     def _tree(self, prefix: bytes, changes: Changes) -> Tree:
@@ -151,7 +155,7 @@ class Table(MappingContainer[K, V]):
     # Reading
 
     def _find(self, key: object) -> tuple[bytes, bytes | None]:
-        """Return the sort key of a key, and its row."""
+        """Look up a table's key; return its sort key, and the row of its item or None."""
         try:
             sort = self._orders[""].key(key)
         except TypeError:
@@ -160,7 +164,8 @@ class Table(MappingContainer[K, V]):
         if (prefix := self._trees()[0].get("")) is None:
             return sort, None
         row = self._rows.get(item_key(prefix, sort))
-        if row is None and self._orders[""].values:  # it may be the twin that `_rekey` has kept
+        # If two keys got one sort key, `_rekey` has kept the second with a zero byte appended.
+        if row is None and self._orders[""].values:
             twin = self._rows.get(item_key(prefix, sort + b"\0"))
             return (sort + b"\0", twin) if twin else (sort, None)
         return sort, row
@@ -185,7 +190,10 @@ class Table(MappingContainer[K, V]):
         return self._find(key)[1] is not None
 
     def _ready_trees(self, name: str) -> Mapping[str, bytes]:
-        """Return the trees, before one of them is read."""
+        """Bring the tree `name` up to date for reading, and return the prefixes of all trees.
+
+        Raise `IndexNotReady` if that index is still being built.
+        """
         if name and self._identity_map is not None:
             self._identity_map.save_indexed(self._key)
         trees, unready = _trees_in(self._rows.get_from(self._key, _LENGTH.size))
@@ -203,7 +211,11 @@ class Table(MappingContainer[K, V]):
     def _walk(
         self, name: str, start: bytes, stop: bytes, reverse: bool
     ) -> Iterator[tuple[bytes, bytes, list[bytes]]]:
-        """Return an iterator of the entries of a tree, each with a sort key and its item."""
+        """Iterate over a range of the tree `name`, without decoding the items.
+
+        Each result has the tree's entry, the sort key of the item's key, and the packed key and
+        value.
+        """
         reader = Reader(self, name)
         return reader.read([reader.entries(((start, stop),), reverse)], PACKED)
 
@@ -323,7 +335,7 @@ class Table(MappingContainer[K, V]):
         if not self._has_numbers():
             raise TypeError("expected a Table with int keys, to generate one")
         key = self._last_key() + 1
-        # Only a key that was not generated can be this high, so usually no row is read.
+        # Only a key that was set by hand can be this high, so usually no row is read.
         if self._reaches(sort := self._orders[""].key(key)):
             key = self._keys.unpack(next(self._walk("", sort, END, True))[2][0]) + 1
         if self._pending:
@@ -332,7 +344,10 @@ class Table(MappingContainer[K, V]):
         return key
 
     def _reaches(self, sort: bytes) -> bool:
-        """Tell whether a sort key is at least this high; deferred entries stay deferred."""
+        """Tell whether the table has a key whose sort key is at least `sort`.
+
+        Deferred entries count, but are not written to the tree.
+        """
         rows = self._rows
         if (prefix := self._trees()[0].get("")) is None:
             return False
@@ -349,12 +364,15 @@ class Table(MappingContainer[K, V]):
         return last
 
     def _retire(self, key: Any) -> None:
-        """Keep a key that is deleted from being generated."""
+        """Record a deleted integer key, so that `next_key` never generates it."""
         if self._has_numbers() and key > self._last_key():
             self._rows.update({layout.last_key_row(self._key): encode(int(key))})
 
     def _save(self, sort: bytes, value: V) -> None:
-        """Store a change in place; other rows may still change, so constraints are checked last."""
+        """Store a value that was changed in place.
+
+        Unique indexes are checked only when the command ends, because other rows may still change.
+        """
         assert self._identity_map is not None
         self._change(sort, [b"", self._values.pack(value)], value, self._identity_map.checks)
 
@@ -381,9 +399,9 @@ class Table(MappingContainer[K, V]):
         """Set or delete an item, and its entries in all trees.
 
         Args:
-            sort: of its key.
-            item: None to delete it.
-            value: the one in the item, if it is at hand.
+            sort: the sort key of the item's key.
+            item: the packed key and value, or None to delete the item.
+            value: the decoded value of the item, if the caller has it.
             later: gets the checks of unique indexes, which are otherwise made now.
         """
         rows, in_force = self._rows, self._in_force
@@ -401,7 +419,8 @@ class Table(MappingContainer[K, V]):
         changes[key] = None if item is None else layout.encode_strings(item)
         if item and self._unenforced is not None:
             self._unenforced.note(rows, self._values, packed, item[1])
-        # As it is stored, since that is what a later change removes from the indexes.
+        # Index the value as it is stored, because a later change finds the entries to remove from
+        # the stored value.
         before = self._index_keys(packed, in_force) if packed and in_force else {}
         after = self._index_keys(item[1], in_force, value) if item and in_force else {}
         added: list[tuple[bytes, bytes]] = []
@@ -428,7 +447,10 @@ class Table(MappingContainer[K, V]):
         self._write(changes, added)
 
     def _write(self, changes: Changes, added: list[tuple[bytes, bytes]]) -> None:
-        """Write rows, and add entries to the trees with some prefixes: all of that, or nothing."""
+        """Atomically write `changes`, and add each entry in `added` to the tree with its prefix.
+
+        Within a command, the entries are deferred, so that each leaf is written only once.
+        """
         rows, deferred = self._rows, self._rows.deferred
         if not rows.has_savepoint or GROWS_AS_RELEASED.get():
             for prefix, entry in added:
@@ -444,7 +466,7 @@ class Table(MappingContainer[K, V]):
     def _index_keys(
         self, packed: bytes, names: Iterable[str], value: Any = _UNREAD
     ) -> dict[str, Keys]:
-        """Return `Order.keys_of` of a packed value for some indexes in force."""
+        """Return the sort keys of a packed value in each of the deployed indexes `names`."""
         column, keys = self._values, {}
         for name in names:
             order = self._in_force[name]
@@ -478,7 +500,7 @@ class Table(MappingContainer[K, V]):
             self._identity_map.take_all(self._key)
 
     def _discard(self, trees: Mapping[str, bytes], header: bytes | None) -> None:
-        """Leave the rows of some trees to be collected, and set the header."""
+        """Queue the rows of some trees for later deletion, and set the table's header row."""
         garbage = [
             (prefix, *self._tree(prefix, {}).span(), Discarded.LIST if name else Discarded.TABLE)
             for name, prefix in trees.items()
@@ -491,7 +513,7 @@ class Table(MappingContainer[K, V]):
     # For the schema
 
     def _reindex(self, kept: set[str]) -> None:
-        """Drop the trees of all but some indexes; the others in force have to be built."""
+        """Drop every index tree that is not in `kept`, and mark the missing indexes as unbuilt."""
         length, trees, unready = self._read_header()
         if trees:
             added = [name for name in self._in_force if name not in kept and length]
@@ -525,7 +547,11 @@ class Table(MappingContainer[K, V]):
             self._discard(trees, _header(len(items), {"": prefix}, []))
 
     def _install(self, indexes: Mapping[str, Changes]) -> None:
-        """Complete the indexes that are being built, given the pages of each without a prefix."""
+        """Store the pages of newly built indexes, and mark all indexes as ready.
+
+        `indexes` has the rows of each index by its name, with keys that still lack the tree's
+        prefix.
+        """
         length, trees, _ = self._read_header()
         changes, begun = Changes(), {name: trees[name] for name in indexes if name in trees}
         for name, pages in indexes.items():
@@ -535,7 +561,7 @@ class Table(MappingContainer[K, V]):
         self._discard(begun, _header(length, trees, []))
 
     def _item_prefix(self) -> bytes:
-        """Return how the keys of the items' rows begin; nothing while there never was one."""
+        """Return the prefix of the keys of the items' rows; empty if there never was an item."""
         prefix = self._trees()[0].get("", b"")
         return prefix and prefix + b"k"
 
@@ -545,9 +571,10 @@ class Table(MappingContainer[K, V]):
         return key, value
 
     def _convert(self, start: bytes, _stop: None, most: int) -> bytes | None:
-        """Convert some values; return where to resume.
+        """Convert up to `most` values to the field's present type, from the sort key `start` on.
 
-        They are also entered into an index that is being built, as by a node of release 0.2.0.
+        Return the sort key to resume at, or None at the end. The values are also entered into any
+        index that is being built, as a node of release 0.2.0 does.
         """
         length, trees, unready = self._read_header()
         changes, column = Changes(), self._values
@@ -580,7 +607,10 @@ class Table(MappingContainer[K, V]):
 
 
 def items_among(table: Table[Any, Any], keys: Iterable[bytes]) -> list[Any]:
-    """Return the length, and the items among some rows; for comparing two states."""
+    """Return a table's length, followed by those of its items whose rows have one of `keys`.
+
+    The conformance kit compares two states with it.
+    """
     length, trees, _ = table._read_header()
     rows = [table._rows.get(key) for key in keys if key.startswith(trees.get("", END) + b"k")]
     items = map(decode_prefix, filter(None, rows))

@@ -12,23 +12,25 @@ from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._containers.spans import Spans
 
 Form: TypeAlias = Literal["keys", "values", "items", "paged", "packed"]
-"""What a walk yields for each row."""
+"""What `Reader.read` yields for each row of a table."""
 KEYS: Final = "keys"
 VALUES: Final = "values"
 ITEMS: Final = "items"
 PAGED: Final = "paged"
-"""Entry, key and value."""
+"""The form in which each row is read as its entry in the tree, its key and its value."""
 PACKED: Final = "packed"
-"""Entry, sort key, and the packed key and value in a list."""
+"""The form in which each row is read as its entry in the tree, the sort key of its key, and a list
+of its packed key and value.
+"""
 
 
 class Reader:
     """The rows that a table had when the reader was made, without those that were deleted since.
 
     Args:
-        table: whose present values are read.
-        name: of the tree.
-        pins: False if the caller is done before anything can change.
+        table: the table. Its values are read as they are at the time of reading.
+        name: the stored name of the index that gives the order, or empty for the order of the keys.
+        pins: whether to pin the rows; False if the caller is done before anything can change.
     """
 
     __slots__ = ("_get", "_items", "_name", "_overwritten", "_table", "_tree")
@@ -50,11 +52,14 @@ class Reader:
         return not (is_unsaved or self._overwritten)
 
     def may_be_torn(self) -> bool:
-        """Tell whether a rollback may have removed rows that the pinned ones refer to."""
+        """Tell whether the reader's pinned rows may be inconsistent, because its call has ended.
+
+        A rollback of that call may have removed rows to which the pinned rows refer.
+        """
         return bool(self._overwritten) and not self._table._rows.has_savepoint
 
     def may_lack_rows(self) -> bool:
-        """Tell whether the rows of some entries may have been deleted."""
+        """Tell whether rows of the table may have been deleted since the reader was made."""
         return self._table._key in self._overwritten
 
     def entries(self, spans: Spans, reverse: bool) -> Iterator[bytes]:
@@ -82,9 +87,9 @@ class Reader:
         return passed, None
 
     def read(self, waiting: list[Any], form: Form) -> Iterator[Any]:
-        """Yield the rows of some entries, which are the first item of a list.
+        """Yield the rows of the tree entries in `waiting[0]`, each in the given form.
 
-        The caller may replace them until the first row is read, which empties the list.
+        The caller may replace `waiting[0]` until the first row is read, which empties `waiting`.
         """
         entries: Iterable[bytes] = waiting[0]
         waiting.clear()
@@ -113,7 +118,7 @@ class Reader:
                 yield entry, sort, item
 
     def entries_of(self, key: object) -> list[bytes]:
-        """Look up the entries of a key's row."""
+        """Return the entries that the row with this key has in the reader's tree."""
         table, name = self._table, self._name
         sort, row = table._find(key)
         if row is not None and self._overwritten:

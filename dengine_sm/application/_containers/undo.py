@@ -24,7 +24,7 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
     """Maps the id of each recorded object to the object and its earlier contents."""
 
     def record(self, values: Iterable[Any]) -> None:
-        """Record the objects within some values; a known object keeps its earlier record."""
+        """Record the contents of each mutable object in `values`, unless it is recorded already."""
         waiting = [*values]
         while waiting:
             value = waiting.pop()
@@ -42,7 +42,10 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
         return found
 
     def changed_beyond_caches(self) -> set[int]:
-        """Return the ids of changed objects; a new attribute counts as a cache, not a change."""
+        """Return the ids of the changed objects, except records that only gained an attribute.
+
+        A new attribute is taken for a cache, such as the value of a `cached_property`.
+        """
         changed = self.changed()
         if not changed:
             return set()

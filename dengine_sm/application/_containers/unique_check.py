@@ -19,23 +19,32 @@ class UniqueViolation(Rejected):
     __module__ = "dengine_sm.application._containers.table"  # stored answers and pickles name it
 
     index: str
-    """Its fields, with commas between them."""
+    """The fields of the index, with commas between them."""
 
     def __str__(self) -> str:
         return f"another row has the same {self.index}"
 
 
 def require_free(table: Any, name: str, tree: Tree, fields: bytes, entry: bytes) -> None:
-    """Raise if a unique index has another entry with some value."""
+    """Raise `UniqueViolation` if a unique index has an entry for `fields` other than `entry`.
+
+    `fields` is the sort key of the indexed values.
+    """
     for other in tree.walk(fields, fields + END):
         if other != entry:
-            if table._identity_map is not None:  # see `Table.__setitem__`
+            # The other row may have been changed in place, so `Table.__setitem__` saves it and
+            # tries again.
+            if table._identity_map is not None:
                 table._identity_map.note_indexed(table._key, sort_key_in(other))
             raise UniqueViolation(index=table._in_force[name].label)
 
 
 def require_unique(table: Any, name: str, fields: bytes, sort: bytes) -> None:
-    """Raise if a row still has some value in an index, and so does another."""
+    """Raise `UniqueViolation` if a changed row shares its value in a unique index with another.
+
+    `fields` is the sort key of that value, and `sort` that of the row's key. This runs when the
+    command ends, and passes if the row no longer has the value.
+    """
     if not isinstance(table._rows, Detached) and (prefix := table._trees()[0].get(name)):
         entries = [*table._tree(prefix, {}).walk(fields, fields + END)]
         if len(entries) > 1 and index_entry(fields, sort) in entries:
