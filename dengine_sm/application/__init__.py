@@ -3,12 +3,15 @@
     call ─▶ evaluate on an overlay ─▶ append the changed rows ─▶ apply rows ─▶ result
             user code, on one node                               no user code, on every node
 
-machine.py, failures.py   the class that users write, and what its calls raise
-_types/                   annotations, codecs and JSON
+_machine.py, failures.py  the class that users write, and what its calls raise
+_types/, _json/           annotations and their stored encodings; JSON forms
 _containers/              dict, list, set and Table on rows
 _model/                   a class bound to stored rows: schema, migration, scope, timers, tasks
 _runtime/                 from a call to a committed effect, and the state machine that applies it
-internal.py               what the other packages use beyond the public names
+_deploy/, _tasks/         changing the schema; running tasks
+_inspect/                 reading the state for the status page and the command line
+_hosted/                  what connect, the server, the tools and the kit do only for a Machine
+_internal.py              what the other packages use beyond the public names
 """
 
 from __future__ import annotations

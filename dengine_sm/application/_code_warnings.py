@@ -1,11 +1,11 @@
-"""Warnings: code that can run, but may not do what its author means.
+"""The warnings about a user's code that can run, but may not do what its author means.
 
-Where the right result is known, the node gives it, and where data would be lost, it refuses the
-call. Everything else goes through `warn`, which warns, or raises if the machine is strict. The
+Where the right result is known, the node gives it, and where data would be lost, the node refuses
+the call. Everything else goes through `warn`, which warns, or raises if the machine is strict. The
 warning goes to the log, so that `-W error` stops no program.
 
-The value of a `WarningKind` is its message, which ends with the remedy. The manual's list of warnings is
-generated from the docstrings.
+The value of a `WarningKind` is its message, which ends with the remedy. The manual's list of
+warnings is generated from the docstrings of the members.
 """
 
 from __future__ import annotations
@@ -243,12 +243,12 @@ class WarningKind(Enum):
     """
 
     def text(self, *details: str, function: Any = None) -> str:
-        """Return the message, given the names for it and the command or query."""
+        """Return the warning's message, with `details` and the name of `function` filled in."""
         return self.value.format(*details, call=getattr(function, "__qualname__", "this code"))
 
 
 class StrictError(TypeError):
-    """A machine with `strict=True` has met a warning."""
+    """A machine with `strict=True` refuses code that would otherwise only get a warning."""
 
 
 class Code(Protocol):
@@ -256,15 +256,15 @@ class Code(Protocol):
 
     @property
     def is_strict(self) -> bool:
-        """Whether its machine refuses warnings."""
+        """Whether the code's machine has `strict=True`, which turns warnings into errors."""
 
     @property
     def function(self) -> Any:
-        """A command or query; a machine's class for a warning about its definition; or None."""
+        """The command or query, or the machine's class if its definition is meant; or None."""
 
 
 class Definition(NamedTuple):
-    """The `Code` of a class."""
+    """The subject of a warning that is about the definition of a class, and not about a call."""
 
     is_strict: bool
     function: Any
@@ -278,18 +278,21 @@ _UNKNOWN = Definition(False, None)
 
 
 def warn(kind: WarningKind, *details: str, code: Code | None = None, line: str = "") -> None:
-    """Log a warning once for each line of the user, or raise `StrictError` if the code is strict.
+    """Log a warning once for each line of the user's code, or raise `StrictError` if strict.
 
     Args:
         kind: which warning to give.
-        *details: the names for its message. They hold no stored values, which would leak into logs.
-        code: unless given, that which is being called, or else that which is running.
-        line: from `user_line`, if the warning came up earlier.
+        *details: the names to fill into its message. They must hold no stored values, which would
+            leak into logs.
+        code: what the warning is about. The default is the command or query whose arguments are
+            being checked, or else the one that is running.
+        line: the result of `user_line`, if the cause was noticed earlier.
     """
     code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
     function = code.function
     text = kind.text(*details, function=function)
-    # Right code looks the same: it evicts one record for another, or builds an equal one again.
+    # Two kinds never raise, because correct code causes them too: it evicts one record for another,
+    # or builds an equal record again.
     if code.is_strict and kind not in (WarningKind.MAY_BE_MOVED, WarningKind.EQUALS_PAST):
         raise StrictError(f"{line and f'{line}: '}{refusal(text)}")
     line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
@@ -307,19 +310,22 @@ def running_name() -> str:
 
 
 def refusal(text: str) -> str:
-    """Return the message with which a strict machine refuses a warning."""
+    """Return the error message of a strict machine, given the text of the warning."""
     return f"{text} (refused because of strict=True)"
 
 
 def user_line() -> str:
-    """Return file and line of the user's innermost code in this call; nothing if it has ended."""
+    """Return the file and line of the user's innermost frame in the running command or query.
+
+    The result is empty if the user's method has already returned.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         module = frame.f_globals.get("__name__") or ""
         package = module.partition(".")[0]
         if package != "dengine_sm" and package not in sys.stdlib_module_names:
             return f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        if frame.f_code.co_qualname == "Scope.run":  # beyond it is the node, or the caller
+        if frame.f_code.co_qualname == "Scope.run":  # outer frames are the node's or the caller's
             break
         frame = frame.f_back
     return ""

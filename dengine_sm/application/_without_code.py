@@ -1,8 +1,9 @@
 """Stands in for a `Machine` class whose code is not at hand, on an operator's temporary node.
 
-Applying effects runs no user code, and neither do snapshots, a purge, or changes of tasks. The
-node must be a visitor or run on a copy, so that it deploys nothing. The stand-in converts no values
-and lets no idempotency key expire, because only the real class knows how and when.
+Applying effects runs no user code, and neither do snapshots, a purge, or changes of tasks. The node
+must be a temporary node or run on a copy of the data, so that it deploys nothing. The stand-in
+converts no values and lets no idempotency key expire, because only the real class knows how and
+when.
 """
 
 from __future__ import annotations

@@ -61,7 +61,10 @@ def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> lis
 def read_arguments(
     call: Operation[Any, Any, Any], sent: Mapping[str, Any], read: Callable[[Type, Any], Any]
 ) -> list[Any]:
-    """Return all arguments in order, given the JSON or text of some; or raise TypeError."""
+    """Return all arguments of a call in order, given the JSON or text of those that were sent.
+
+    Raise TypeError if an argument is wrong, or is missing and has no default.
+    """
     given, outer = {}, CALLED.set(call)
     try:
         for name, type_ in zip(call.arguments, call.types, strict=True):
@@ -85,7 +88,10 @@ def _refuse_unknown_name(word: str, parameter: Parameter, names: Sequence[str]) 
 
 
 def to_json(value: Any) -> str:
-    """Return a result as JSON for a shell; scripts rely on where it differs from `json_of`."""
+    """Return a result as JSON text for the command line.
+
+    The form differs from that of `json_of` in places, and has to stay, because scripts rely on it.
+    """
     return dumps(_readable(value))
 
 
@@ -113,12 +119,15 @@ def _readable(value: Any) -> Any:
 def _key_text(key: Any) -> str:
     try:
         return str(key)
-    except ValueError:  # it has an integer that is too long for Python
+    except ValueError:  # the key has an integer that is too long for `str`
         return dumps(key)
 
 
 def message_of(error: Rejected) -> str:
-    """Return the text of a rejection; the `repr` of a model would show what its JSON hides."""
+    """Return the text of a rejection, with JSON for each field that hides some of its data.
+
+    The usual text has the `repr` of each field, which would show what a model's JSON leaves out.
+    """
     if type(error).__str__ is not Rejected.__str__:
         return str(error)
     shown = copy(error)
@@ -129,13 +138,13 @@ def message_of(error: Rejected) -> str:
 
 
 def shown_fields(error: Rejected) -> dict[str, Any]:
-    """Return the fields of a rejection for `json_of`."""
+    """Return the fields of a rejection without their excluded parts, ready for `json_of`."""
     types = field_types(type(error))
     return {name: without_excluded(types[name][1], one) for name, one in fields_of(error).items()}
 
 
 def shown_result(call: Operation[Any, Any, Any], result: Any) -> Any:
-    """Return a result for `json_of` or `to_json`."""
+    """Return a call's result without its excluded fields, ready for `json_of` or `to_json`."""
     return without_excluded(call.result_type, result)
 
 
@@ -153,17 +162,17 @@ def describe(machine: type[Machine]) -> str:
 
 
 def parse_request(text: str) -> Any:
-    """Decode JSON; raise ValueError if it is none, and TypeError if a number is too large."""
+    """Decode a request's JSON; raise ValueError if invalid, and TypeError for a huge number."""
     return loads(text, HTTP)
 
 
 def from_request(type_: Type, value: Any) -> Any:
-    """Return `from_json`, with the same limits on numbers in quotes."""
+    """Read a value as `from_json` does, with the limits of a request on numbers in quotes."""
     return from_sent_json(type_, value, HTTP)
 
 
 def from_url_text(type_: Type, text: str) -> Any:
-    """Read a parameter as the word of a shell, with the limits of a request."""
+    """Read a URL's parameter like a word of a command line, but with the limits of a request."""
     return from_text(type_, text, HTTP)
 
 
@@ -178,5 +187,5 @@ def is_shown_as_stored(value: Any) -> bool:
 
 
 def response_of(data: Any) -> bytes:
-    """Encode a line of JSON."""
+    """Encode data as the body of an HTTP response, which is one line of JSON."""
     return dumps(data, ensure_ascii=True).encode() + b"\n"
