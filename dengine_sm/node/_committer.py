@@ -6,18 +6,14 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 from typing import Any, Protocol
-
-import attrs
 
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.loop_guard import require_loop, running_loop
 from dengine_sm.contract import ApplyResult, Evaluator
 from dengine_sm.errors import (
     CommitLogError,
-    CorruptionError,
     DEngineError,
     NotRunningError,
     ProposalOutcomeUnknown,
@@ -29,36 +25,6 @@ from dengine_sm.node._proposer import all_or_unknown, not_bytes
 _RETRY_S = 1.0
 
 logger = logging.getLogger("dengine_sm.node")
-
-
-@attrs.define
-class NodeContext:
-    """The parts of a node as an `EvaluationContext`."""
-
-    node: str
-    directory: Path
-    max_entry_bytes: int
-    machine: Callable[[], Any]
-    stamp: Callable[[], tuple[int, int]]
-    present: Callable[[], tuple[int, int]]
-    """Like `stamp`, but with what the wall clock shows."""
-    append: Callable[[bytes], Awaitable[ApplyResult]]
-    is_rebuilding: Callable[[], bool]
-    wait_applied: Callable[[int], Any]
-    repair: Callable[[CorruptionError, Any], Any]
-    processes: Any = None
-    """The processes that share the node through `connect`."""
-    members: Callable[[], Awaitable[set[str]]] | None = None
-    """Returns the names of the nodes that follow a shared log."""
-    reaches_log: Callable[[], Awaitable[bool]] | None = None
-    """Tells whether a shared log answers at once."""
-    reached_for_s: Callable[[], float] = lambda: math.inf
-    """Returns the time since the last outage of a shared log."""
-    show_check: Callable[[dict[str, Any] | None], None] = lambda progress: None
-    """Puts the progress of a deploy's check into the status, or removes it."""
-    runs_tasks: bool = True
-    is_visitor: bool = False
-    """See `NodeCore.is_visitor`."""
 
 
 class SupportsWithdrawal(Protocol):

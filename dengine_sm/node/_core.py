@@ -1,4 +1,4 @@
-"""The life cycle of a node: it builds the parts, starts them in order, and stops them.
+"""The parts of a node, its failure and its stop; `_start/steps.py` has its start.
 
 A command passes through the parts like this; only a machine that evaluates has a `Committer`:
 
@@ -12,80 +12,55 @@ import logging
 import math
 import os
 import secrets
-import time
 from collections.abc import Awaitable, Coroutine
-from contextlib import nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Any, cast
 
 from dengine_sm._backup.shipper import Shipper, checked_target, shown_target
 from dengine_sm._base.clock import Clock, LogClock
-from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
-from dengine_sm._base.service_decimals import starting_service
 from dengine_sm._base.signatures import offered
-from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.capabilities import Capabilities, is_reproducible
-from dengine_sm._loader.load import checked_log
-from dengine_sm._loader.source import MachineSource, format_of
-from dengine_sm._loader.structure import check_log
+from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.traits import Traits, traits_of
-from dengine_sm._locations.log_urls import is_cache, make_private
+from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import (
     ApplyResult,
-    LogId,
     Outcome,
     ReadConsistency,
     SupportsOperations,
-    SupportsTasks,
     TaskRunner,
 )
 from dengine_sm.errors import (
-    CommitLogError,
-    DataLossError,
     DEngineError,
     NotRunningError,
-    ProposalOutcomeUnknown,
     StateDivergenceError,
-    StorageError,
     UnsupportedError,
     UpgradeRequiredError,
 )
 from dengine_sm.files import storage_errors
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._version_entries import escape
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.node import _timer
 from dengine_sm.node._applier import Applier
-from dengine_sm.node._auto_restore import (
-    Fence,
-    check_setting,
-    restore_if_empty,
-    settings_of,
-    trial_config,
-)
-from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
-from dengine_sm.node._decimal_check import check_decimal_context
+from dengine_sm.node._auto_restore import Fence, check_setting, settings_of
+from dengine_sm.node._committer import Committer, SupportsWithdrawal
 from dengine_sm.node._defragment import Defragmenter
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._failed_command import failed_command
 from dengine_sm.node._last_snapshot import LastSnapshot
-from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._openings import formats_in, refusal_by
 from dengine_sm.node._outage import CutOffError, OutageGuard
-from dengine_sm.node._process_notes import CheckNote
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
 from dengine_sm.node._remedy import Remedy
-from dengine_sm.node._role import DEFAULT_ROLE, Role
+from dengine_sm.node._role import Role
 from dengine_sm.node._shipped import Shipped
 from dengine_sm.node._snapshots.schedule import SnapshotSchedule
 from dengine_sm.node._snapshotter import Snapshotter
-from dengine_sm.node._start_checks import open_directory
 from dengine_sm.node._upgrade import Upgrade
 from dengine_sm.node._watched_queries import WatchedQueries
 from dengine_sm.snapshots import SnapshotStore
@@ -94,12 +69,8 @@ _FINISH_S = 15.0
 """Slow servers keep a node no longer from stopping; one that is cut off stops sooner."""
 _LAST_SNAPSHOT_S = 120.0
 """How long a stopping node of a cluster waits for its last snapshot."""
-_SETTINGS_S = 60.0
-_DISPLACED_POLL_S = 0.5
-_ANSWER_S = 3.0
+ANSWER_S = 3.0
 """How long a node waits for the log where an answer is only a convenience."""
-_PROMPT_S = 1.5
-"""A slower answer may have waited for the end of an outage."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -108,20 +79,9 @@ class NodeCore:
     """The parts of a `Node`. The servers of this package get it with `_internal.core_of`."""
 
     def __init__(
-        self,
-        source: MachineSource,
-        log: CommitLog,
-        config: NodeConfig,
-        clock: Clock,
-        role: Role = DEFAULT_ROLE,
-        shutdown_event: asyncio.Event | None = None,
+        self, source: MachineSource, log: CommitLog, config: NodeConfig, clock: Clock, role: Role
     ) -> None:
-        self.role, self._shutdown_event = role, shutdown_event
-        self.config = config
-        self._is_trial = False
-        """Whether it only tries a start on a copy, before `auto_restore` takes a backup over."""
-        self.source = source
-        self.log = log
+        self.source, self.log, self.config, self.role = source, log, config, role
         self.log_abilities = LogAbilities(log)
         self.shared = self.log_abilities.shared
         self.directory = DataDirectory(config.node.data_dir, is_cache=is_cache(config))
@@ -131,12 +91,12 @@ class NodeCore:
             # Under `connect`, only a public server has other work for the event loop.
             files.may_block = not config.server.enabled
         self._store = SnapshotStore(self.directory.snapshots)
-        self._clock_source = clock
+        self.clock_source = clock
         self.cluster_id = 1
         self.outages = OutageGuard(lambda: self.outage)
-        self._life = asyncio.Lock()
+        self.life = asyncio.Lock()
         """Held while the node starts or stops."""
-        self._renew()
+        self.renew()
         self.stopped.set()
         self.applier.fail(self.refusal())
 
@@ -147,190 +107,45 @@ class NodeCore:
         return traits_of(self.source.sample() if machine is None else machine)
 
     @cached_property
-    def _schema(self) -> bytes:
+    def schema(self) -> bytes:
+        """The digest of a `Machine`'s schema that a backup keeps under `auto_restore`."""
         return self.traits.schema() if self.config.backup.auto_restore else b""
 
-    def _renew(self) -> None:
+    def renew(self) -> None:
         """Make new parts for a start: the previous ones belong to another event loop."""
         self._loop, self.pid = running_loop(), os.getpid()
-        self.clock = LogClock(self._clock_source)
+        self.clock = LogClock(self.clock_source)
         self.manager = MachineManager(self.source, self.directory, self._store, self.log_abilities)
         self.defragmenter = Defragmenter(self.manager)
-        self._fence: Fence | None = None
-        self._has_taken_over = False
+        self.fence: Fence | None = None
         if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
-            self._fence = Fence(self.log, lambda: self.shipper, self.directory.path, self._end_jobs)
-            self._fence.logs_refusal = self.role.is_undeclared
-        self.proposer = Proposer(cast("CommitLog", self._fence or self.log), self.is_replaced)
+            self.fence = Fence(self.log, lambda: self.shipper, self.directory.path, self.end_jobs)
+            self.fence.logs_refusal = self.role.is_undeclared
+        self.proposer = Proposer(cast("CommitLog", self.fence or self.log), self.is_replaced)
         self.committer: Committer | None = None
-        self._runner: TaskRunner | None = None
-        self.front: Proposer | Committer = self.proposer
-        """The part that takes the commands of clients."""
-        self.applier = Applier(self.manager, self.proposer, self.clock, self._spawn)
+        self.runner: TaskRunner | None = None
+        self.applier = Applier(self.manager, self.proposer, self.clock, self.spawn)
         self.applier.on_applied = self.role.on_applied and partial(self.role.on_applied, self.log)
         self.reads = Reads(self.manager, self.applier, self.running, self.clock)
         self.watched_queries = WatchedQueries(self.reads, self.applier, self.running)
-        self._upgrade: Upgrade | None = None
+        self.upgrade: Upgrade | None = None
         self.last_snapshot: LastSnapshot | None = None
         self.snapshotter = Snapshotter(self.manager, self.applier, self.role, self.config)
         self.snapshot_schedule = SnapshotSchedule(self.manager, self.applier, self.snapshotter)
         purger = self.snapshotter.purger
         parts = self.directory, self.log, self.snapshotter, self.applier
-        shipped = Shipped(*parts, lambda: settings_of(self._schema, purger.history()), self._fence)
+        shipped = Shipped(*parts, lambda: settings_of(self.schema, purger.history()), self.fence)
         self.shipper = Shipper(self.config.backup, shipped)
         purger.purgeable = self.shipper.purgeable
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._jobs: set[asyncio.Task[Any]] = set()
+        self.jobs: set[asyncio.Task[Any]] = set()
         """Those that run the timers and the machine's tasks."""
-        self._applying: asyncio.Task[None] | None = None
-        self._committing: asyncio.Task[None] | None = None
+        self.applying: asyncio.Task[None] | None = None
+        self.committing: asyncio.Task[None] | None = None
         self.failure: BaseException | None = None
         self._remedy: Remedy | None = None
         self._stopping: asyncio.Task[None] | None = None
         self.stopped = asyncio.Event()
-
-    async def start(self) -> None:
-        """Open log and state, apply what is committed, and accept proposals; may be repeated."""
-        async with self._life:
-            if not self.stopped.is_set():
-                return
-            self.log_abilities.decide(is_open=False)
-            self._renew()
-            try:
-                with starting_service():
-                    await self._open()
-            except BaseException as exc:
-                self.failure = self.failure or exc
-                if self._has_taken_over:
-                    logger.error(
-                        "the start has failed after the backup was taken over, so the earlier "
-                        "instance accepts no writes either; start another, of a release that works"
-                    )
-                await asyncio.shield(self.begin_stop())
-                raise
-
-    async def _open(self) -> None:
-        await self._open_directory()
-        self.role.on_locked()
-        await self._open_log()
-        await self._open_state()
-        await self._identify_cluster()
-        caught_up = await self._start_applying()
-        has_upgraded = await self._accept_commands()
-        if not self.role.is_visitor:
-            self._start_background_work()
-        await self._start_backup(has_upgraded)
-        if self._shutdown_event is not None:
-            self._spawn(self._stop_at(self._shutdown_event))
-        what = "new and empty" if caught_up == LogId.ZERO else f"opened, at {caught_up}"
-        logger.info("node %s has started: its state is %s", self.config.node.name, what)
-
-    async def _open_directory(self) -> None:
-        """Lock and check the data directory, after restoring it if `auto_restore` asks for that."""
-        config = self.config
-        if is_cache(config):  # it may have been deleted since the configuration was made
-            with storage_errors(self.directory.path.parent, "create"):
-                make_private(self.directory.path.parent)
-        if self._fence is not None:
-            self._has_taken_over = await restore_if_empty(
-                config.backup.target,
-                self.directory,
-                self.source,
-                self._schema,
-                self._try_start,
-                self.role,
-            )
-        if config.node.require_data:
-            await in_thread(self.check_required)
-        now_ms = self._clock_source.wall_ms()
-        await open_directory(
-            self.directory, self.source, self.log_abilities, config.node.require_data, now_ms
-        )
-
-    async def _open_log(self) -> None:
-        """Open the log, unless it or the backup belongs to other data."""
-        await check_log_identity(
-            self.config, self.log_abilities, self.directory, self.role.known_log
-        )
-        if not self.role.is_copy and self.log_abilities.is_embedded_in(self.directory.path):
-            await self.shipper.open()
-        if self._fence is not None:
-            self._fence.check()
-        await self.log.open(self.clock, is_new=self.directory.is_new)
-        check_log(type(self.log).__name__, self.log, is_open=True)
-        self.log_abilities.decide(is_open=True)
-
-    async def _open_state(self) -> None:
-        """Open the stored state, or begin a new one from a snapshot."""
-        await in_thread(self._store.open)
-        await in_thread(self.snapshotter.newest.find)
-        began_s = time.perf_counter()
-        await self.manager.open(head_start := self.role.head_start())
-        if self.manager.is_rebuilding and head_start is None:
-            self.snapshotter.note_start(self.manager.applied, time.perf_counter() - began_s)
-
-    async def _identify_cluster(self) -> None:
-        """Find the cluster's id, and tell the log whether it can compare the replicas."""
-        if self.shared is None:
-            self.cluster_id = await in_thread(self.directory.cluster_id)
-        elif (identified := self.log_abilities.cluster_id) is not None:
-            self.cluster_id = identified.cluster_id
-        comparing = self.log_abilities.comparison
-        if comparing is not None and is_reproducible(machine := self.source.sample()):
-            comparing.compare_snapshots(format_of(machine))
-        elif comparing is not None and self.manager.is_custom:
-            logger.info("the replicas are not compared: has_reproducible_snapshots is not set")
-
-    async def _start_applying(self) -> LogId:
-        """Catch up with the log; return the last entry that was applied by then."""
-        config, applied, applier = self.config, self.manager.applied, self.applier
-        # Entries before an evaluator's start may be of an older format, whose snapshots differ.
-        snapshotter = self.snapshotter
-        applier.at_mark = snapshotter.skip_mark if self.manager.evaluates else snapshotter.at_mark
-        if (versions := self.manager.versions) is not None:
-            versions.is_trial = self._is_trial
-            parts = self.log_abilities.cluster, self.proposer, applier, snapshotter
-            self._upgrade = Upgrade(versions, self.manager, *parts)
-            applier.before_version = self._upgrade.before_entry if self.shared else None
-            if self.shared is not None and not (self.role.is_visitor or self.role.is_copy):
-                applier.before_replay = self._upgrade.before_replay
-        self._applying = self._spawn(applier.run())
-        await self._unless_failed(self._catch_up(applied))
-        if config.log.url and config.log.create and applier.applied == LogId.ZERO:
-            named = self.log_abilities.cluster
-            logger.warning("%s is a new, empty log", named.store.name if named else "the URL")
-        if times := self.running().times:
-            self.clock.observe(*times())  # a snapshot may come from another log
-            applier.times = max(applier.times, times())  # a stored state replays no entry
-        return applier.applied
-
-    async def _accept_commands(self) -> bool:
-        """Start proposing, and put this code into effect; tell whether that needed a snapshot."""
-        as_stored = escape if self.manager.is_custom else self.running().upgrade_commands
-        for queue in self.proposer.queues:
-            self._spawn(self.proposer.run(queue, as_stored))
-        self.proposer.resume()
-        self.proposer.accept()
-        has_upgraded: bool = await self._unless_failed(self._change_version())
-        if not self.role.is_visitor:
-            await self._unless_failed(self._commit_settings())
-        await self._unless_failed(self._start_evaluator())
-        naming = self.log_abilities.cluster
-        if naming and self.config.log.url and not self.role.is_visitor:
-            await self._unless_failed(naming.name_format(format_of(self.running().machine)))
-        await self._unless_failed(self.snapshotter.turns.begin())
-        return has_upgraded
-
-    async def _start_backup(self, has_upgraded: bool) -> None:
-        """Start shipping the log, and the tasks that have waited for the backup's ownership."""
-        await self.shipper.start(format_of(self.running().machine))
-        if self._fence is not None:
-            self._fence.check()  # it may have been taken over while no node ran here
-            self._start_tasks()
-            self._spawn(self._stand_down_when_displaced())
-        if has_upgraded:
-            with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
-                await asyncio.wait_for(self.shipper.flush(), _ANSWER_S)
 
     def check_required(self) -> None:
         """Refuse an empty directory if data is required, and tell how to restore it."""
@@ -338,194 +153,43 @@ class NodeCore:
         with storage_errors(self.directory.path, "open"):
             self.directory.check_required(self.config.node.require_data, backup)
 
-    async def _change_version(self) -> bool:
-        """Bring the log to the version of a custom machine; a tool leaves a shared log as it is."""
-        if self._upgrade is None:
-            return False
-        if self.role.is_visitor or (self.role.is_copy and self.shared is not None):
-            self._upgrade.refrain()
-            return False
-        has_upgraded = await self._upgrade.run(self.directory.reached.index)
-        await self._plan_last_snapshot()
-        return has_upgraded
-
-    async def _plan_last_snapshot(self) -> None:
-        versions = self.manager.versions
-        # With a shared log or `auto_restore`, the next code may start without this directory.
-        is_state_kept = self.manager.keeps_state and self.shared is None and self._fence is None
-        if (
-            versions is not None
-            and versions.is_serving
-            and not (is_state_kept or self.role.is_copy)
-        ):
-            self.last_snapshot = LastSnapshot(
-                self.role, self.manager, self.applier, self.snapshotter
-            )
-            await self.last_snapshot.note_start()
-
-    def _start_background_work(self) -> None:
-        if self.traits.kind is MachineKind.CUSTOM and not self.role.is_copy:
-            check_decimal_context(self.running().machine)
-        if self.running().settings_command and self.running().repeats_settings:
-            self._spawn(self._repeat_settings())
-        self._spawn(self.snapshot_schedule.run())
-        if self.snapshotter.purger.space is not None:
-            self._spawn(self.snapshotter.purger.space.watch())
-        if self.manager.exchange is not None and not self.role.is_copy:
-            self._spawn(self.manager.exchange.run())
-        if not (self.role.is_copy and self.manager.evaluates):
-            timers = _timer.run_timer(self.applier, self.front.propose_many, self.clock)
-            self._jobs.add(self._spawn(timers))
-
-    async def _try_start(self, data_dir: Path) -> None:
-        config = trial_config(self.config, data_dir)
-        log = checked_log(config.log.engine, config)
-        role = Role(waiting_workers=lambda: [True])  # the copy needs no snapshot at its stop
-        core = NodeCore(self.source, log, config, self._clock_source, role)
-        core._is_trial = True
-        await core.start()
-        await core.stop()
-
     def is_replaced(self) -> bool:
         """Tell whether another instance has taken over, under `auto_restore`."""
-        return self._fence is not None and self._fence.is_refusing
+        return self.fence is not None and self.fence.is_refusing
 
-    async def _stand_down_when_displaced(self) -> None:
-        """Run no more jobs, but keep running. After an exit, a restart would take over."""
-        while not self.is_replaced():  # noqa: ASYNC110 - a thread sets it
-            await asyncio.sleep(_DISPLACED_POLL_S)
-        await self._end_jobs(0)
-
-    async def _end_jobs(self, grace_s: float) -> None:
-        runner, self._runner = self._runner, None
+    async def end_jobs(self, grace_s: float) -> None:
+        runner, self.runner = self.runner, None
         if runner is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(grace_s):
                     await runner.finish()
-        await cancel_all(self._jobs)
-
-    async def _stop_at(self, event: asyncio.Event) -> None:
-        await event.wait()
-        self.begin_stop()
-
-    async def _commit_settings(self) -> None:
-        command = await self.manager.settings_command(self.shared.node_name if self.shared else "")
-        if command is not None:
-            await self.proposer.propose(command)
-
-    async def _repeat_settings(self) -> None:
-        while True:
-            await asyncio.sleep(_SETTINGS_S)
-            # The next round retries.
-            with suppress(CommitLogError, NotRunningError, ProposalOutcomeUnknown):
-                if not self.manager.is_rebuilding:
-                    await self._commit_settings()
-
-    async def _start_evaluator(self) -> None:
-        if (open_evaluator := self.running().open_evaluator) is None:
-            return
-        if self.role.is_copy:
-            self.applier.at_mark = self.snapshotter.at_mark
-            return
-        context = NodeContext(
-            node=self.shared.node_name if self.shared else "",
-            directory=self.directory.path,
-            max_entry_bytes=self.log.max_append_bytes,
-            machine=lambda: self.running().machine,
-            stamp=self.clock.stamp,
-            present=self.clock.present,
-            append=self.proposer.submit,
-            is_rebuilding=lambda: self.manager.is_rebuilding,
-            wait_applied=self._wait_for_others,
-            repair=self.applier.repair,
-            processes=self.role.processes,
-            members=self.members,
-            reaches_log=self._reaches_log,
-            reached_for_s=self.log_abilities.reached_for_s,
-            show_check=CheckNote(self.directory.path).show,
-            runs_tasks=self.config.node.run_tasks,
-            is_visitor=self.role.is_visitor,
-        )
-        self.front = self.committer = Committer(open_evaluator(context))
-        index = await self.committer.evaluator.start()
-        self.applier.at_mark = self.snapshotter.at_mark
-        self._committing = self._spawn(self.committer.run())
-        if self.role.is_visitor:
-            return
-        covering = self._spawn(self.snapshotter.cover(index))
-        if self.shared is None:  # the snapshot of a cluster waits for the other nodes
-            await covering
-        if self.applier.next_deadline() < math.inf:
-            # The wall clock has moved while no node ran: queries must not see overdue timers.
-            with suppress(DEngineError):  # `run_timer` tries again
-                await self.proposer.propose(b"")
-                if self.applier.next_deadline() <= self.applier.times[1]:
-                    await self.committer.propose_many([b""])
-        if self._fence is None:  # otherwise another instance may be running them by now
-            self._start_tasks()
-
-    def _start_tasks(self) -> None:
-        if (
-            self.committer is not None
-            and isinstance(evaluator := self.committer.evaluator, SupportsTasks)
-            and self.config.node.run_tasks
-        ):
-            self._runner = evaluator.open_tasks(self.committer.enqueue)
-            self._jobs.add(self._spawn(self._runner.run()))
+        await cancel_all(self.jobs)
 
     async def members(self) -> set[str]:
         """Return the names of the nodes that follow the log; none if that is not known."""
         log = self.log_abilities.cluster
         if log is not None and not self.outage:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_ANSWER_S):
+                async with asyncio.timeout(ANSWER_S):
                     return {one.name for one in await log.store.members()}
         return set()
-
-    async def _reaches_log(self) -> bool:
-        """Tell whether the shared log answers at once; if so, apply what it has."""
-        assert self.shared is not None
-        try:
-            async with asyncio.timeout(_PROMPT_S):
-                index = await self.shared.read_barrier()
-        except (TimeoutError, DEngineError):
-            return False
-        await self.applier.wait_applied(index)
-        return True
 
     async def _withdraw(self) -> None:
         """Withdraw this node's offer. If that fails, the others notice that the node is gone."""
         evaluator = offered(self.committer and self.committer.evaluator, SupportsWithdrawal)
-        if evaluator is None or self._committing is None or self.manager.is_rebuilding:
+        if evaluator is None or self.committing is None or self.manager.is_rebuilding:
             return
-        await cancel_all({self._committing})
+        await cancel_all({self.committing})
         with suppress(DEngineError):
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(ANSWER_S):
                 await evaluator.withdraw()
 
-    async def _wait_for_others(self, index: int) -> None:
-        if (polling := self.log_abilities.hurry) is not None and index > self.applier.applied.index:
-            polling.hurry()
-        await self.applier.wait_applied(index)
-
-    async def _catch_up(self, applied: LogId) -> None:
-        last = self.log.last_log_id.index
-        if self.shared is not None:
-            last = await self.shared.read_barrier()
-            if last < applied.index:
-                raise DataLossError(
-                    f"the state of {self.config.node.name!r} ends at {applied}, but the shared "
-                    f"log at index {last}: its servers have lost committed entries; nothing was "
-                    "changed"
-                )
-        await self.applier.wait_applied(last)
-
-    async def _unless_failed(self, work: Coroutine[Any, Any, Any]) -> Any:
+    async def unless_failed(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Wait for work, or raise the failure that ends the applying."""
-        assert self._applying is not None
+        assert self.applying is not None
         task = asyncio.create_task(work)
         try:
-            await asyncio.wait((task, self._applying), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((task, self.applying), return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             task.cancel()
             raise
@@ -536,7 +200,7 @@ class NodeCore:
             raise self.failure or self.refusal()
         return task.result()
 
-    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run work until the node stops; if it fails, so does the node."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
@@ -552,7 +216,7 @@ class NodeCore:
         """Finish what was accepted, and close everything; may be repeated."""
         if not self.stopped.is_set():
             require_loop(self._loop)
-        async with self._life:
+        async with self.life:
             if not self.stopped.is_set():
                 await asyncio.shield(self.begin_stop())
 
@@ -567,9 +231,9 @@ class NodeCore:
         if self.failure is None:
             # An event loop that ends has cancelled the applying.
             with suppress(DEngineError, TimeoutError):
-                await self._unless_failed(self._finish())
-                await self._unless_failed(self.snapshot_schedule.take_overdue())
-                await self._unless_failed(self._leave_snapshot())
+                await self.unless_failed(self._finish())
+                await self.unless_failed(self.snapshot_schedule.take_overdue())
+                await self.unless_failed(self._leave_snapshot())
         if self.failure is None and self.last_snapshot is not None:
             await self.last_snapshot.keep_differing_state()
         await self._close()
@@ -578,10 +242,8 @@ class NodeCore:
         if self.last_snapshot is None:
             return
         try:
-            async with (
-                self.outages.guard() if self.shared else nullcontext(),
-                asyncio.timeout(_LAST_SNAPSHOT_S if self.shared else None),
-            ):
+            limit_s = _LAST_SNAPSHOT_S if self.shared else None
+            async with self._unless_cut_off(), asyncio.timeout(limit_s):
                 await self.last_snapshot.leave()
                 self.last_snapshot.has_left = True
         except Exception as exc:  # also a bug of the machine, which must not prevent the stop
@@ -594,18 +256,18 @@ class NodeCore:
 
     async def finish_tasks(self) -> None:
         """Start no more tasks, and wait briefly for those that run; commands are still accepted."""
-        if self._runner is not None and self._stopping is None and not self.outage:
+        if self.runner is not None and self._stopping is None and not self.outage:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_ANSWER_S):
-                    await self._runner.finish()
+                async with asyncio.timeout(ANSWER_S):
+                    await self.runner.finish()
 
     async def _finish(self) -> None:
         """Note the time that has passed, and wait for the results of what was accepted."""
         async with asyncio.timeout(_FINISH_S if self.shared else None):
-            if self._runner is not None:
-                await self._runner.finish()
+            if self.runner is not None:
+                await self.runner.finish()
             with suppress(CutOffError):  # their outcome is unknown then
-                async with self.outages.guard() if self.shared else nullcontext():
+                async with self._unless_cut_off():
                     await self._drain()
             self.proposer.refuse(self.refusal())
 
@@ -625,7 +287,7 @@ class NodeCore:
     async def _close(self) -> None:
         await self.shipper.close()  # first: it reads the log, and may need a snapshot
         await self.snapshotter.close()
-        applying, self._applying = self._applying, None
+        applying, self.applying = self.applying, None
         self.proposer.is_closed = True
         await cancel_all(self._tasks - {applying})
         try:
@@ -661,7 +323,7 @@ class NodeCore:
         """Stop because log or machine failed. No entry is skipped to go on (NODE-8)."""
         if self.failure is None:
             if (failed := failed_command(error)) is not None:
-                is_copy = self.role.is_copy or self._is_trial
+                is_copy = self.role.is_copy or self.role.is_trial
                 self._remedy = Remedy(failed, error, self.config, self.manager, is_copy)
                 self._remedy.report(may_wait=self._stopping is None)
             else:
@@ -705,13 +367,18 @@ class NodeCore:
             raise UnsupportedError(f"{self.source.name!r} is no Machine")
         return can.operations
 
+    @property
+    def front(self) -> Proposer | Committer:
+        """The part that takes the commands of clients, even if the node does not accept any yet."""
+        return self.committer or self.proposer
+
     def entrance(self) -> Proposer | Committer:
         """Return the part that takes the commands of clients."""
         if self.committer is None and self.manager.evaluates:
             raise self.refusal()  # it is starting: no client's bytes may reach the log
-        if self._upgrade is not None and self._upgrade.is_pending:
+        if self.upgrade is not None and self.upgrade.is_pending:
             raise self.refusal()  # a command would precede the entry of its version
-        return self.front
+        return self.committer or self.proposer
 
     def keeps_sessions(self) -> bool:
         """Tell whether the node keeps the sessions, which it does for a custom machine."""
@@ -752,6 +419,10 @@ class NodeCore:
         """Why the node has been cut off from its shared log for some seconds; otherwise empty."""
         return "" if self.stopped.is_set() else self.log_abilities.outage
 
+    def _unless_cut_off(self) -> AbstractAsyncContextManager[None]:
+        """Return a context that raises `CutOffError` during an outage of a shared log."""
+        return nullcontext() if self.shared is None else self.outages.guard()
+
     # For the servers and tools of this package
 
     async def local_revisions(self) -> tuple[int, int]:
@@ -761,7 +432,7 @@ class NodeCore:
     async def known_revisions(self) -> tuple[int, int]:
         """Return `Node.revisions`; the local ones if the node is cut off."""
         with suppress(CutOffError):
-            async with self.outages.guard() if self.shared is not None else nullcontext():
+            async with self._unless_cut_off():
                 await self.reads.barrier()
         return await self.local_revisions()
 

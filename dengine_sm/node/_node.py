@@ -24,6 +24,7 @@ from dengine_sm.node._core import NodeCore
 from dengine_sm.node._key_value import KeyValueMethods
 from dengine_sm.node._proposals import ProposalMethods
 from dengine_sm.node._role import DEFAULT_ROLE, Role
+from dengine_sm.node._start.steps import start
 from dengine_sm.node._status import StatusMethods
 from dengine_sm.snapshots import send_files
 
@@ -45,8 +46,8 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
         shutdown_event: asyncio.Event | None = None,
         _role: Role = DEFAULT_ROLE,
     ) -> None:
-        self.config = config
-        self._core = NodeCore(source, log, config, clock, _role, shutdown_event)
+        self.config, self._shutdown_event = config, shutdown_event
+        self._core = NodeCore(source, log, config, clock, _role)
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -68,7 +69,7 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
             DataLossError: something that was committed is missing; nothing was changed.
             DEngineError: log or state could not be opened; everything is closed again.
         """
-        await self._core.start()
+        await start(self._core, self._shutdown_event)
 
     async def stop(self) -> None:
         """Finish what was accepted, and close everything; may be repeated."""

@@ -42,6 +42,8 @@ class Role:
     It offers and deploys no schema or settings, runs no timer, task or maintenance, and deletes
     history only for a purge.
     """
+    is_trial: bool = False
+    """Whether the node only tries a start on a copy, before `auto_restore` takes a backup over."""
     is_service: bool = False
     """Whether its program is declared as the service, as by `serve()`, and so is no script."""
     processes: object = None

@@ -41,7 +41,7 @@ logger = logging.getLogger("dengine_sm.node")
 class Upgrade:
     """The changes of version in one run of a node."""
 
-    _versions: Versions
+    versions: Versions
     _manager: MachineManager
     _log: ClusterLog | None
     _proposer: Proposer
@@ -66,7 +66,7 @@ class Upgrade:
         Args:
             stopped_at: the index of this node's last clean stop, or 0.
         """
-        versions = self._versions
+        versions = self.versions
         await self._applier.wait_applied(self._entry_index)
         if versions.is_foreign:
             logger.warning("the log was begun by another state machine than %r", versions.own)
@@ -99,12 +99,12 @@ class Upgrade:
 
     def refrain(self) -> None:
         """Leave the log at the version that it has."""
-        self._versions.report_replay()
+        self.versions.report_replay()
         self.is_pending, self._applier.before_replay = False, None
 
     def _lacks_snapshot(self, newest: SnapshotMetadata | None) -> bool:
         """Tell whether an earlier start may have ended between the entry and its snapshot."""
-        own = self._versions.own
+        own = self.versions.own
         if newest is not None:
             return as_declared(newest.format) != own and not is_older(own, newest.format)
         return bool(self._applier.applied.index) and is_older(f"{own.rpartition('/')[0]}/1", own)
@@ -115,7 +115,7 @@ class Upgrade:
         Raises:
             SupersededError: a published snapshot has to replace the state.
         """
-        versions, log = self._versions, self._log
+        versions, log = self.versions, self._log
         if log is None or versions.current in self._asked_for:
             return
         await self._manager.record_version()  # so that the old code still starts on this directory
@@ -144,7 +144,7 @@ class Upgrade:
 
     async def _rehearse(self, log: ClusterLog) -> None:
         """Continue from a fresh snapshot of the old nodes, once, while they still serve."""
-        versions = self._versions
+        versions = self.versions
         if versions.current in self._rehearsed:
             return
         self._rehearsed.add(versions.current)
@@ -159,7 +159,7 @@ class Upgrade:
     async def _load_newer(self, log: ClusterLog) -> None:
         """Raise `SupersededError` if a readable snapshot is published after this node's state."""
         newest = await log.newest_published()
-        if newest is None or newest == self._tried or not self._versions.reads(newest.format):
+        if newest is None or newest == self._tried or not self.versions.reads(newest.format):
             return
         if newest.last_included.index > self._manager.applied.index:
             self._tried = newest
@@ -168,7 +168,7 @@ class Upgrade:
     async def _before_next_entry(self, log: ClusterLog) -> int:
         """Return the last index of the present version; 0 if no version entry ends it."""
         applied, changes = self._manager.applied.index, (await log.version_entries()).items()
-        return next((at for at, one in changes if at > applied and self._versions.counts(one)), 0)
+        return next((at for at, one in changes if at > applied and self.versions.counts(one)), 0)
 
     async def before_entry(self, change: Change) -> None:
         """Hand the state over, or take it over, before a version entry of a shared log is applied.
@@ -176,7 +176,7 @@ class Upgrade:
         Raises:
             SupersededError: a published snapshot has to replace the state.
         """
-        versions, index = self._versions, self._manager.applied.index
+        versions, index = self.versions, self._manager.applied.index
         if (log := self._log) is None or not versions.counts(change) or not index:
             return
         if versions.stops_at(change):
@@ -185,7 +185,7 @@ class Upgrade:
             await self._take_over(log, index, has_replayed=bool(versions.replayed))
 
     async def _take_over(self, log: ClusterLog, index: int, *, has_replayed: bool) -> None:
-        versions = self._versions
+        versions = self.versions
         logger.info("looking for a node that has the last state of %r", versions.current)
         with suppress(TimeoutError):
             async with asyncio.timeout(_HANDOVER_S):
@@ -198,8 +198,8 @@ class Upgrade:
             raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
 
     async def _hand_over(self, log: ClusterLog, change: Change, index: int) -> None:
-        if self._versions.is_serving:  # its clients need not wait for the snapshot to fail over
-            cause = self._versions.refusal(change.new)
+        if self.versions.is_serving:  # its clients need not wait for the snapshot to fail over
+            cause = self.versions.refusal(change.new)
             refusal = NotRunningError(f"{cause}; nothing changed")
             if (sessions := self._manager.sessions).is_closed_by(change):
                 self._proposer.refuse_appended(refusal, sessions.has_not_run)

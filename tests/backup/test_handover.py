@@ -167,7 +167,7 @@ async def test_a_command_in_flight_is_shipped_before_the_closing_object(monkeypa
         core, append = core_of(old), core_of(old).log.append
 
         async def append_late(batch):
-            await until_async(lambda: core._fence.is_closed)
+            await until_async(lambda: core.fence.is_closed)
             await append(batch)
 
         monkeypatch.setattr(core.log, "append", append_late)
@@ -259,7 +259,7 @@ async def test_a_running_task_ends_in_the_old_instance_and_is_not_repeated(monke
         await old.execute(Mail.post, "first")
         await until_async(lambda: runs)
         starting = asyncio.create_task((new := node_on("new", Mail)).start())
-        await until_async(lambda: core_of(old)._runner is None)
+        await until_async(lambda: core_of(old).runner is None)
         released.set()
         await starting
         async with new:
@@ -267,7 +267,7 @@ async def test_a_running_task_ends_in_the_old_instance_and_is_not_repeated(monke
             await until_async(lambda: "second" in runs)
 
         assert runs == ["first", "second"]
-        assert [one.done() for one in core_of(old)._jobs] == [True, True]
+        assert [one.done() for one in core_of(old).jobs] == [True, True]
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])

@@ -354,7 +354,7 @@ def test_a_task_that_runs_at_the_end_can_send_its_command_and_runs_once(opened, 
 
     STEPS["last"] = step
     with ThreadPoolExecutor() as threads, shop.serve():
-        runner = hosting(shop).node._core._runner
+        runner = hosting(shop).node._core.runner
         shop.execute(Shop.begin, "last")
         until(lambda: runs)
         threads.submit(lambda: until(lambda: runner._is_finishing) and is_ending.set())

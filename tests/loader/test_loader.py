@@ -229,7 +229,7 @@ async def test_several_keys_are_read_between_two_chunks(builder) -> None:
 
 
 async def test_settings_are_asked_for_repeatedly(builder, monkeypatch) -> None:
-    monkeypatch.setattr("dengine_sm.node._core._SETTINGS_S", 0.001)
+    monkeypatch.setattr("dengine_sm.node._start.steps._SETTINGS_S", 0.001)
     asked = asyncio.Queue()
 
     class WithSettings(Plain):

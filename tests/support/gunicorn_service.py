@@ -24,15 +24,15 @@ _LONGER_S = 1 if EFFORT == 1 else 25
 # A part of the application's module. The file `hold` keeps a node from loading its state.
 SLOW_START = """
 import asyncio, os, pathlib
-from dengine_sm.node._core import NodeCore
+from dengine_sm.node._start import steps
 
-async def open_state(self, original=NodeCore._open_state):
+async def open_state(core, original=steps._open_state):
     while os.path.exists("hold"):
         pathlib.Path("held").touch()
         await asyncio.sleep(0.1)
-    await original(self)
+    await original(core)
 
-NodeCore._open_state = open_state
+steps._open_state = open_state
 print("worker has imported")
 """
 

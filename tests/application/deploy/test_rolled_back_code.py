@@ -213,7 +213,7 @@ async def test_a_task_with_newer_fields_waits_beside_those_of_old_code(
         async with builder(machine, tmp_path).clock(clock).build() as node:
             clock.advance(7200)
             await node.execute(machine.do, code)
-            await node._core._runner.wait_idle()
+            await node._core.runner.wait_idle()
             assert len(application_of(node).state.waiting_tasks) == waiting
         return sorted(names["greeted"])
 

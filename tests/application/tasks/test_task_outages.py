@@ -18,7 +18,7 @@ from dengine_sm.application._tasks import scheduler
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.log import _outage
 from dengine_sm.log.store import StoreUnavailableError
-from dengine_sm.node._core import NodeCore
+from dengine_sm.node._commands.evaluation_context import NodeContext
 
 pytestmark = pytest.mark.slow
 
@@ -37,13 +37,13 @@ def unplug(node):
 @pytest.fixture
 def answers(monkeypatch):
     """The results of the runners' probes of the log."""
-    answers, probe = [], NodeCore._reaches_log
+    answers, probe = [], NodeContext.reaches_log
 
-    async def reaches_log(core):
-        answers.append(await probe(core))
+    async def reaches_log(context):
+        answers.append(await probe(context))
         return answers[-1]
 
-    monkeypatch.setattr(NodeCore, "_reaches_log", reaches_log)
+    monkeypatch.setattr(NodeContext, "reaches_log", reaches_log)
     monkeypatch.setattr(scheduler, "_POLL_S", 0.02)
     monkeypatch.setattr(scheduler, "_RECOVERY_S", 600)
     return answers
@@ -125,7 +125,7 @@ async def test_a_claim_that_an_outage_has_held_up_takes_no_later_lease(cluster, 
 
     code, claims, is_back = with_task("long", "GO_ON.wait()"), [], asyncio.Event()
     other = await cluster.start(code.Site)
-    other._core._runner._commit = held_up
+    other._core.runner._commit = held_up
     await other.execute(code.Site.order, [1])
     await until_async(lambda: claims)
     holder = await cluster.start(code.Site)

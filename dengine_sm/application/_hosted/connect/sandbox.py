@@ -20,7 +20,7 @@ from dengine_sm.application._hosted.connect.connection import AsyncConnection, C
 from dengine_sm.application._tasks.scheduler import TaskRunner
 from dengine_sm.errors import ConfigError
 from dengine_sm.node import Node
-from dengine_sm.node._internal import core_of, task_runner_of
+from dengine_sm.node._internal import core_of
 
 _EPOCH, _MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
 
@@ -97,7 +97,7 @@ class Sandbox:
 
     async def _run_due(self, node: Node) -> float:
         """Run what is due now; return the milliseconds until more is."""
-        core, tasks = core_of(node), task_runner_of(node)
+        tasks = (core := core_of(node)).runner
         assert isinstance(tasks, TaskRunner)
         try:
             async with asyncio.timeout(self._timeout_s):

@@ -1,0 +1,61 @@
+"""Shows the parts of a node to the evaluator of its `Machine`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from dengine_sm.errors import DEngineError
+from dengine_sm.node._core import NodeCore
+from dengine_sm.node._process_notes import CheckNote
+
+_PROMPT_S = 1.5
+"""An answer of the log that takes longer than this may have waited for the end of an outage."""
+
+
+class NodeContext:
+    """Implements `EvaluationContext`, and has further members for the evaluator of a `Machine`."""
+
+    def __init__(self, core: NodeCore) -> None:
+        self._core, self._manager, self._applier = core, core.manager, core.applier
+        self.node = core.shared.node_name if core.shared else ""
+        self.directory, self.max_entry_bytes = core.directory.path, core.log.max_append_bytes
+        self.stamp, self.append, self.repair = (
+            core.clock.stamp,
+            core.proposer.submit,
+            core.applier.repair,
+        )
+        self.present = core.clock.present
+        """Returns the two times that `stamp` does, but with what the wall clock shows."""
+        self.processes: Any = core.role.processes
+        """The processes that share the node through `connect`."""
+        self.members, self.reached_for_s = core.members, core.log_abilities.reached_for_s
+        self.show_check = CheckNote(core.directory.path).show
+        """Puts the progress of a deploy's check into the status, or removes it."""
+        self.runs_tasks, self.is_visitor = core.config.node.run_tasks, core.role.is_visitor
+
+    def machine(self) -> Any:
+        """Return the machine that answers reads, or raise `NotRunningError`."""
+        return self._core.running().machine
+
+    def is_rebuilding(self) -> bool:
+        """Tell whether entries go to a new machine, which does not answer reads yet."""
+        return self._manager.is_rebuilding
+
+    async def wait_applied(self, index: int) -> None:
+        """Return when a log index is applied; a log that polls its servers is asked to hurry."""
+        polling = self._core.log_abilities.hurry
+        if polling is not None and index > self._applier.applied.index:
+            polling.hurry()
+        await self._applier.wait_applied(index)
+
+    async def reaches_log(self) -> bool:
+        """Tell whether the shared log answers at once; if so, apply all entries that it has."""
+        assert self._core.shared is not None
+        try:
+            async with asyncio.timeout(_PROMPT_S):
+                index = await self._core.shared.read_barrier()
+        except (TimeoutError, DEngineError):
+            return False
+        await self._applier.wait_applied(index)
+        return True

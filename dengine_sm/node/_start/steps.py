@@ -1,0 +1,306 @@
+"""Starts a node. `start` lists the steps, and the functions below follow the same order."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from dengine_sm._base.format_names import MachineKind
+from dengine_sm._base.service_decimals import starting_service
+from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.capabilities import is_reproducible
+from dengine_sm._loader.load import checked_log
+from dengine_sm._loader.source import format_of
+from dengine_sm._loader.structure import check_log
+from dengine_sm._locations.log_urls import is_cache, make_private
+from dengine_sm.contract import LogId, SupportsTasks
+from dengine_sm.errors import (
+    CommitLogError,
+    DataLossError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    StorageError,
+)
+from dengine_sm.files import storage_errors
+from dengine_sm.log._version_entries import escape
+from dengine_sm.node._auto_restore import restore_if_empty, trial_config
+from dengine_sm.node._commands.evaluation_context import NodeContext
+from dengine_sm.node._committer import Committer
+from dengine_sm.node._core import ANSWER_S, NodeCore
+from dengine_sm.node._decimal_check import check_decimal_context
+from dengine_sm.node._last_snapshot import LastSnapshot
+from dengine_sm.node._log_identity import check_log_identity
+from dengine_sm.node._role import Role
+from dengine_sm.node._start_checks import open_directory
+from dengine_sm.node._timer import run_timer
+from dengine_sm.node._upgrade import Upgrade
+
+_SETTINGS_S = 60.0
+_DISPLACED_POLL_S = 0.5
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+async def start(core: NodeCore, shutdown_event: asyncio.Event | None = None) -> None:
+    """Open log and state, apply what is committed, and accept proposals; may be repeated."""
+    async with core.life:
+        if not core.stopped.is_set():
+            return
+        core.log_abilities.decide(is_open=False)
+        core.renew()
+        has_taken_over = False
+        try:
+            with starting_service():
+                has_taken_over = await _restore(core)
+                await _open_directory(core)
+                await _open_log(core)
+                await _open_state(core)
+                await _identify_cluster(core)
+                caught_up = await _start_applying(core)
+                has_upgraded = await _accept_commands(core)
+                if not core.role.is_visitor:
+                    _start_background_work(core)
+                await _start_backup(core, has_upgraded)
+                if shutdown_event is not None:
+                    core.spawn(_stop_at(core, shutdown_event))
+                what = "new and empty" if caught_up == LogId.ZERO else f"opened, at {caught_up}"
+                logger.info("node %s has started: its state is %s", core.config.node.name, what)
+        except BaseException as exc:
+            core.failure = core.failure or exc
+            if has_taken_over:
+                logger.error(
+                    "the start has failed after the backup was taken over, so the earlier "
+                    "instance accepts no writes either; start another, of a release that works"
+                )
+            await asyncio.shield(core.begin_stop())
+            raise
+
+
+async def _restore(core: NodeCore) -> bool:
+    """Restore an empty directory under `auto_restore`; tell whether a backup was taken over."""
+    if is_cache(core.config):  # its folder may have been deleted since the configuration was made
+        with storage_errors(core.directory.path.parent, "create"):
+            make_private(core.directory.path.parent)
+    if core.fence is None:
+        return False
+    parts = core.directory, core.source, core.schema, partial(_try_start, core), core.role
+    return await restore_if_empty(core.config.backup.target, *parts)
+
+
+async def _try_start(core: NodeCore, data_dir: Path) -> None:
+    """Start and stop a second node on a copy of the data, before the backup is taken over."""
+    config = trial_config(core.config, data_dir)
+    log = checked_log(config.log.engine, config)
+    role = Role(is_trial=True, waiting_workers=lambda: [True])  # it needs no snapshot at its stop
+    await start(trial := NodeCore(core.source, log, config, core.clock_source, role))
+    await trial.stop()
+
+
+async def _open_directory(core: NodeCore) -> None:
+    """Lock and check the data directory."""
+    if require_data := core.config.node.require_data:
+        await in_thread(core.check_required)
+    now_ms = core.clock_source.wall_ms()
+    await open_directory(core.directory, core.source, core.log_abilities, require_data, now_ms)
+    core.role.on_locked()
+
+
+async def _open_log(core: NodeCore) -> None:
+    """Open the log, unless it or the backup belongs to other data."""
+    await check_log_identity(core.config, core.log_abilities, core.directory, core.role.known_log)
+    if not core.role.is_copy and core.log_abilities.is_embedded_in(core.directory.path):
+        await core.shipper.open()
+    if core.fence is not None:
+        core.fence.check()
+    await core.log.open(core.clock, is_new=core.directory.is_new)
+    check_log(type(core.log).__name__, core.log, is_open=True)
+    core.log_abilities.decide(is_open=True)
+
+
+async def _open_state(core: NodeCore) -> None:
+    """Open the stored state, or begin a new one from a snapshot."""
+    await in_thread(core.manager.snapshots.open)
+    await in_thread(core.snapshotter.newest.find)
+    began_s = time.perf_counter()
+    await core.manager.open(head_start := core.role.head_start())
+    if core.manager.is_rebuilding and head_start is None:
+        core.snapshotter.note_start(core.manager.applied, time.perf_counter() - began_s)
+
+
+async def _identify_cluster(core: NodeCore) -> None:
+    """Find the cluster's id, and tell the log whether it can compare the replicas."""
+    if core.shared is None:
+        core.cluster_id = await in_thread(core.directory.cluster_id)
+    elif (identified := core.log_abilities.cluster_id) is not None:
+        core.cluster_id = identified.cluster_id
+    comparing = core.log_abilities.comparison
+    if comparing is not None and is_reproducible(machine := core.source.sample()):
+        comparing.compare_snapshots(format_of(machine))
+    elif comparing is not None and core.manager.is_custom:
+        logger.info("the replicas are not compared: has_reproducible_snapshots is not set")
+
+
+async def _start_applying(core: NodeCore) -> LogId:
+    """Catch up with the log; return the last entry that was applied by then."""
+    config, applier, snapshotter = core.config, core.applier, core.snapshotter
+    applied = core.manager.applied
+    # Entries before an evaluator's start may be of an older format, whose snapshots differ.
+    applier.at_mark = snapshotter.skip_mark if core.manager.evaluates else snapshotter.at_mark
+    if (versions := core.manager.versions) is not None:
+        versions.is_trial = core.role.is_trial
+        parts = core.manager, core.log_abilities.cluster, core.proposer, applier, snapshotter
+        core.upgrade = Upgrade(versions, *parts)
+        applier.before_version = core.upgrade.before_entry if core.shared else None
+        if core.shared is not None and not (core.role.is_visitor or core.role.is_copy):
+            applier.before_replay = core.upgrade.before_replay
+    core.applying = core.spawn(applier.run())
+    await core.unless_failed(_catch_up(core, applied))
+    if config.log.url and config.log.create and applier.applied == LogId.ZERO:
+        named = core.log_abilities.cluster
+        logger.warning("%s is a new, empty log", named.store.name if named else "the URL")
+    if times := core.running().times:
+        core.clock.observe(*times())  # a snapshot may come from another log
+        applier.times = max(applier.times, times())  # a stored state replays no entry
+    return applier.applied
+
+
+async def _catch_up(core: NodeCore, applied: LogId) -> None:
+    last = core.log.last_log_id.index
+    if core.shared is not None:
+        last = await core.shared.read_barrier()
+        if last < applied.index:
+            raise DataLossError(
+                f"the state of {core.config.node.name!r} ends at {applied}, but the shared "
+                f"log at index {last}: its servers have lost committed entries; nothing was "
+                "changed"
+            )
+    await core.applier.wait_applied(last)
+
+
+async def _accept_commands(core: NodeCore) -> bool:
+    """Start proposing, and put this code into effect; tell whether that needed a snapshot."""
+    as_stored = escape if core.manager.is_custom else core.running().upgrade_commands
+    for queue in core.proposer.queues:
+        core.spawn(core.proposer.run(queue, as_stored))
+    core.proposer.resume()
+    core.proposer.accept()
+    has_upgraded: bool = await core.unless_failed(_change_version(core))
+    if not core.role.is_visitor:
+        await core.unless_failed(_commit_settings(core))
+    await core.unless_failed(_start_evaluator(core))
+    naming = core.log_abilities.cluster
+    if naming and core.config.log.url and not core.role.is_visitor:
+        await core.unless_failed(naming.name_format(format_of(core.running().machine)))
+    await core.unless_failed(core.snapshotter.turns.begin())
+    return has_upgraded
+
+
+async def _change_version(core: NodeCore) -> bool:
+    """Bring the log to the version of a custom machine; a tool leaves a shared log as it is."""
+    if core.upgrade is None:
+        return False
+    if core.role.is_visitor or (core.role.is_copy and core.shared is not None):
+        core.upgrade.refrain()
+        return False
+    has_upgraded = await core.upgrade.run(core.directory.reached.index)
+    # With a shared log or `auto_restore`, the next code may start without this directory.
+    is_state_kept = core.manager.keeps_state and core.shared is None and core.fence is None
+    if core.upgrade.versions.is_serving and not (is_state_kept or core.role.is_copy):
+        core.last_snapshot = LastSnapshot(core.role, core.manager, core.applier, core.snapshotter)
+        await core.last_snapshot.note_start()
+    return has_upgraded
+
+
+async def _commit_settings(core: NodeCore) -> None:
+    command = await core.manager.settings_command(core.shared.node_name if core.shared else "")
+    if command is not None:
+        await core.proposer.propose(command)
+
+
+async def _start_evaluator(core: NodeCore) -> None:
+    if (open_evaluator := core.running().open_evaluator) is None:
+        return
+    if core.role.is_copy:
+        core.applier.at_mark = core.snapshotter.at_mark
+        return
+    core.committer = Committer(open_evaluator(NodeContext(core)))
+    index = await core.committer.evaluator.start()
+    core.applier.at_mark = core.snapshotter.at_mark
+    core.committing = core.spawn(core.committer.run())
+    if core.role.is_visitor:
+        return
+    covering = core.spawn(core.snapshotter.cover(index))
+    if core.shared is None:  # the snapshot of a cluster waits for the other nodes
+        await covering
+    if core.applier.next_deadline() < math.inf:
+        # The wall clock has moved while no node ran: queries must not see overdue timers.
+        with suppress(DEngineError):  # `run_timer` tries again
+            await core.proposer.propose(b"")
+            if core.applier.next_deadline() <= core.applier.times[1]:
+                await core.committer.propose_many([b""])
+    if core.fence is None:  # otherwise another instance may be running them by now
+        _start_tasks(core)
+
+
+def _start_tasks(core: NodeCore) -> None:
+    if (
+        core.committer is not None
+        and isinstance(evaluator := core.committer.evaluator, SupportsTasks)
+        and core.config.node.run_tasks
+    ):
+        core.runner = evaluator.open_tasks(core.committer.enqueue)
+        core.jobs.add(core.spawn(core.runner.run()))
+
+
+def _start_background_work(core: NodeCore) -> None:
+    if core.traits.kind is MachineKind.CUSTOM and not core.role.is_copy:
+        check_decimal_context(core.running().machine)
+    if core.running().settings_command and core.running().repeats_settings:
+        core.spawn(_repeat_settings(core))
+    core.spawn(core.snapshot_schedule.run())
+    if core.snapshotter.purger.space is not None:
+        core.spawn(core.snapshotter.purger.space.watch())
+    if core.manager.exchange is not None and not core.role.is_copy:
+        core.spawn(core.manager.exchange.run())
+    if not (core.role.is_copy and core.manager.evaluates):
+        timers = run_timer(core.applier, core.front.propose_many, core.clock)
+        core.jobs.add(core.spawn(timers))
+
+
+async def _repeat_settings(core: NodeCore) -> None:
+    while True:
+        await asyncio.sleep(_SETTINGS_S)
+        # The next round retries.
+        with suppress(CommitLogError, NotRunningError, ProposalOutcomeUnknown):
+            if not core.manager.is_rebuilding:
+                await _commit_settings(core)
+
+
+async def _start_backup(core: NodeCore, has_upgraded: bool) -> None:
+    """Start shipping the log, and the tasks that have waited for the backup's ownership."""
+    await core.shipper.start(format_of(core.running().machine))
+    if core.fence is not None:
+        core.fence.check()  # it may have been taken over while no node ran here
+        _start_tasks(core)
+        core.spawn(_stand_down_when_displaced(core))
+    if has_upgraded:
+        with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
+            await asyncio.wait_for(core.shipper.flush(), ANSWER_S)
+
+
+async def _stand_down_when_displaced(core: NodeCore) -> None:
+    """Run no more jobs, but keep running. After an exit, a restart would take over."""
+    while not core.is_replaced():  # noqa: ASYNC110 - a thread sets it
+        await asyncio.sleep(_DISPLACED_POLL_S)
+    await core.end_jobs(0)
+
+
+async def _stop_at(core: NodeCore, event: asyncio.Event) -> None:
+    await event.wait()
+    core.begin_stop()
