@@ -1,1 +1,1 @@
-"""What a class declares, bound to stored rows: schema, scope, timers and tasks."""
+"""Binds what a `Machine` class declares to stored rows: schema, scope, timers and tasks."""

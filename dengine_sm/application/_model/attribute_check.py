@@ -1,7 +1,7 @@
 """Attributes of a machine that are not fields, and so are not stored.
 
-A value does not tell whether it is a constant, a cache or state, and classes with constants and
-caches have to load. A mutable attribute is therefore a warning.
+An attribute's value does not show whether it is a constant, a cache or state, and classes with
+constants and caches have to load. A mutable attribute therefore causes a warning, not an error.
 """
 
 from __future__ import annotations
@@ -33,12 +33,16 @@ def no_field(cls: type, name: str) -> str:
 
 
 def check(cls: MachineClass, root: type) -> None:
-    """Warn of each mutable attribute that is no field or `ClassVar`, and observe the caches."""
+    """Warn of each mutable class attribute that is no field or `ClassVar`.
+
+    It also wraps the class's caches, so that they keep no value that depends on the state.
+    """
     bases = [one for one in reversed(cls.__mro__) if one not in root.__mro__]
     members = {name: member for base in bases for name, member in vars(base).items()}
     hints = [item for base in bases for item in _annotations(base).items()]
     declared = {*dir(root), *(name for name, hint in hints if "ClassVar" in str(hint))}
-    # These have given their warnings when they were defined, but a strict class has to refuse.
+    # These bases gave their warnings when they were defined. A strict class checks them again,
+    # because it has to refuse their attributes.
     checked = [one for one in bases[:-1] if "__body__" in vars(one) and not cls.__is_strict__]
     for name, member in members.items():
         is_exempt = name in declared or name.startswith("__")
@@ -71,7 +75,7 @@ def _is_mutable(value: Any) -> bool:
         return False
     try:
         hash(value)
-    except TypeError:  # by Python's convention, it or a part of it can change
+    except TypeError:  # By Python's convention, an unhashable value or a part of it can change.
         return True
     is_plain_object = cls.__eq__ is object.__eq__ and hasattr(value, "__dict__")
     return is_plain_object or isinstance(value, Iterator | Declared)
@@ -80,5 +84,7 @@ def _is_mutable(value: Any) -> bool:
 def _annotations(cls: type) -> Mapping[str, Any]:
     try:
         return inspect.get_annotations(cls)
-    except NameError:  # Python 3.14 evaluates them now; a mixin's may be for type checkers only
+    # Python 3.14 evaluates annotations here, and a mixin's may use names that only type checkers
+    # see.
+    except NameError:
         return {}

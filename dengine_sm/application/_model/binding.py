@@ -39,14 +39,15 @@ class Limits:
 
 
 class Binding:
-    """The class of the version in force, on the stored schema.
+    """Maps the fields of the class in force to the rows of the stored schema.
 
-    What the class adds has its defaults, and cannot be written. What it lacks is kept.
+    A field that the class adds to the schema reads as its default, and cannot be written before the
+    deploy. Stored data that the class does not know is kept.
 
     Args:
         newest: the newest class of this program.
-        rows: have the schema.
-        limits: for what is written.
+        rows: the rows that hold the stored schema.
+        limits: the limits on the keys, values and sessions that are written.
         omitted: the fields that the caller of a command does not know.
 
     Raises:
@@ -69,13 +70,17 @@ class Binding:
         schema.require_usable(newest, cls, merge, rows)
         self.merge = merge
         self.changes = [*dict.fromkeys(merge.changes)]
-        """What the class would add, widen or drop."""
+        """What a deploy of this class would add to the stored schema, widen or drop."""
         self.unknown = [*dict.fromkeys(merge.unknown)]
-        """What newer code has added; such a class never changes the stored types."""
+        """Descriptions of what newer code has added to the schema and this class lacks. If there
+        are any, this class never changes the stored types.
+        """
         self.keys: dict[str, bytes] = {}
         self.pending: dict[str, str] = {}
         self.columns: dict[str, list[Column]] = {}
-        """Of the values of each field; for a dict, that of the keys comes first."""
+        """The columns that encode each field, by field name. A dict, set or table has the column of
+        its keys first, and then the column of its values.
+        """
         self.mutable = {name for name, field in cls.fields.items() if field.types[-1].is_mutable}
         """The fields whose values can be changed in place."""
         self.lacks_fields = False
@@ -104,7 +109,7 @@ class Binding:
         return [*dict.fromkeys(text.partition(": ")[0] for text in self.unknown)]
 
     def waits_for_drop(self) -> bool:
-        """Tell whether the class drops a field that is still stored, and knows all the others."""
+        """Tell whether the class drops a field that is still stored, and lacks no other field."""
         return not self.unknown and any(one.kind == "drop" for one in self.changes)
 
     def _columns(self, name: str, shapes: Sequence[Shapes], own: dict[str, Any]) -> list[Column]:
@@ -141,7 +146,10 @@ class Binding:
         return value
 
     def container(self, name: str, rows: Overlay, identity_map: IdentityMap | None = None) -> Any:
-        """Return the container of a field; only an identity map saves changes in place."""
+        """Return the container of a field.
+
+        Changes to its values in place are saved only if an identity map is given.
+        """
         field, columns = self.cls.fields[name], self.columns[name]
         key, values, pending = self.keys[name], columns[-1], self.pending[name]
         identity_map = identity_map if name in self.mutable else None
@@ -164,7 +172,7 @@ class Binding:
 
         Args:
             before: the rows, pinned before a command.
-            rows: after the command; only those that it may have changed are yielded.
+            rows: the rows after the command; only rows that it may have changed are yielded.
         """
         for name, (*_, column) in self.columns.items():
             if column.marked is not None:
@@ -191,7 +199,11 @@ class Binding:
 
 
 def _lookup_of(key: Type) -> tuple[bool, list[Any]]:
-    """Return whether a dict has to compare all keys, and the members that may equal other keys."""
+    """Return how a dict or set finds a key that equals a given key but is encoded differently.
+
+    The result is whether a lookup has to compare all stored keys, and the enum members that may
+    equal keys of other types.
+    """
     members = enums.ambiguous_in(key)
     has_others = any(one.kind in ("record", "frozenset of any") for one in key.reachable())
     return key.has_own_eq or bool(members and has_others), members
@@ -200,7 +212,11 @@ def _lookup_of(key: Type) -> tuple[bool, list[Any]]:
 def _orders_of(
     field: Field, stored: dict[str, Any], shapes: Sequence[Shapes], names: Mapping[type, str]
 ) -> tuple[dict[str, Order], dict[str, Order]]:
-    """Return the orders that the class may read, and by their stored names the indexes in force."""
+    """Return the sort orders of a table, as the class sees them and as they are stored.
+
+    The first dict has the orders that the class may read. The second has the indexes in force, by
+    their stored names.
+    """
     (keys, values), by_value = shapes, stored.get("enums", {})
     orders = {
         name: one.between(values if name else keys, by_value, names)
@@ -215,7 +231,8 @@ def _orders_of(
         in_force[name] = attrs.evolve(
             Order.named(name, is_unique), reads_values=False, values=by_value
         )
-        if field.inherits_indexes and name in stored.get("inherited", ()):  # its class is deleted
+        # The version that declared this index was deleted from the code.
+        if field.inherits_indexes and name in stored.get("inherited", ()):
             orders[name] = in_force[name].between(values, by_value, names)
     return orders, in_force
 
@@ -226,7 +243,7 @@ def _new_unique(orders: dict[str, Order], in_force: dict[str, Order]) -> tuple[O
 
 
 def converted(cls: MachineClass, name: str, value: Any) -> Any:
-    """Return the value of a field in a version, given that in the version before."""
+    """Convert one value of a field from the previous version of the class to the version `cls`."""
     convert = cls.converters[name]
     try:
         new = convert(value)

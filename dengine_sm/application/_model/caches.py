@@ -1,6 +1,6 @@
 """Keeps a cached value of a machine only if computing it has read no state.
 
-An instance outlives calls and rollbacks, so any other value would go stale.
+An instance outlives calls and rollbacks, so a cached value that depends on state would go stale.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ class _Observer:
 
 
 def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any, bool]:
-    """Return a result, and whether computing it has read the state of a machine among some values.
+    """Call `compute`; return its result, and whether it has read the state of a machine.
 
-    All reads go through a machine's scope, except those of the containers that it has already made.
+    Only the machines among `arguments` are observed. All reads go through a machine's scope, except
+    reads of the containers that the machine has already made, so these are hidden meanwhile.
     """
     uses: list[str] = []
     hidden = []
@@ -51,7 +52,10 @@ def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any
 
 
 def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
-    """Tell whether a value is a generator or function that holds a machine with some attributes."""
+    """Tell whether a value is a generator or function that could read a machine's state later.
+
+    The machines are identified by their `__dict__`s, in `attributes`.
+    """
     held: list[Any] = []
     if inspect.isgenerator(value):
         held += inspect.getgeneratorlocals(value).values()
@@ -62,7 +66,10 @@ def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
 
 
 class ObservedProperty(cached_property[Any]):
-    """A `cached_property` of a machine; `check` sees each value before it is kept."""
+    """A `cached_property` of a machine that caches only values computed without reading state.
+
+    `check` sees each value before it is cached.
+    """
 
     def __init__(self, function: Callable[[Any], Any], check: Callable[[Any, Any], None]) -> None:
         super().__init__(function)
@@ -84,7 +91,10 @@ class _NotKeptError(Exception):
 
 
 def observing(member: Any) -> Any:
-    """Return a class's member that observes its `functools.cache`; any other one unchanged."""
+    """Wrap a member with `functools.cache`, so that it caches no result that has read state.
+
+    Any other member of a class is returned unchanged.
+    """
     if type(member) in (staticmethod, classmethod):
         inner = observing(member.__func__)
         return member if inner is member.__func__ else type(member)(inner)

@@ -3,8 +3,8 @@
     CRASHED_TIMERS       a dict: `{timer: [call, crashes, error, time in ms]}`
     CRASHED_SIGNATURES   a dict: `{id: [signature, how many timers have it, why they cannot run]}`
 
-Releases up to 0.4.0 ignore both, and so never run these timers. The signatures are copies, since a
-node deletes from `SIGNATURES` those that no pending timer needs.
+Releases up to 0.4.0 ignore both rows, and so never run these timers. The signatures are copies,
+since a node deletes from `SIGNATURES` each signature that no pending timer needs.
 
 A retry moves the call back among the pending timers, so it is in one place at a time and commits
 once, whichever release runs it. Its count of crashes goes with it, as a CBOR item after the call.
@@ -26,7 +26,7 @@ V = TypeVar("V")
 
 
 class Crashed(NamedTuple):
-    """A timer that has crashed; `error` is that of the last time."""
+    """A one-off timer whose command has crashed, with the error of its last crash."""
 
     call: bytes
     failures: int
@@ -51,10 +51,11 @@ _SIGNATURES = Column(Codec(list, lambda data: _Signature(*data[:3])))
 
 
 class _OwnDict(StateDict[K, V]):
-    """A dict whose items are among the node's own rows, after the key of its header.
+    """A stored dict that keeps its items directly under the key of its header.
 
-    So a crash changes the fields' rows and generations just as it did in 0.4.0, wherever the source
-    file is. The kit needs that to compare a logged call with its rerun.
+    It takes no generation number, as other containers do. So a timer's crash changes the fields'
+    rows and generations just as it did in 0.4.0, whatever file name the error has. The conformance
+    kit needs that to compare a logged call with its rerun.
     """
 
     __slots__ = ()
@@ -63,7 +64,7 @@ class _OwnDict(StateDict[K, V]):
         return self._key + b" "
 
     def clear(self) -> None:
-        """Delete each item; a later collection would meet new rows under the same prefix."""
+        """Delete each item at once, since a later cleanup of this prefix would hit new items."""
         for key in [*self]:
             del self[key]
 
@@ -89,7 +90,7 @@ class CrashedTimers:
         self.by_number[number] = Crashed(call.removesuffix(rest), failures, error, time_ms)
 
     def discard(self, number: int) -> None:
-        """Delete a timer, if it is here."""
+        """Delete the crashed timer with a number, if there is one."""
         if crashed := self.by_number.pop(number, None):
             kept = self._signatures[id := decode_prefix(crashed.call)[3]]
             if kept.timers > 1:
@@ -98,7 +99,7 @@ class CrashedTimers:
                 del self._signatures[id]
 
     def for_retry(self, number: int) -> bytes:
-        """Return the call to schedule, with its count of crashes."""
+        """Return a crashed timer's call to schedule again, with its count of crashes appended."""
         crashed = self.by_number[number]
         return crashed.call + encode(crashed.failures)
 
@@ -108,7 +109,7 @@ class CrashedTimers:
         self._signatures.clear()
 
     def signature(self, id: bytes) -> list[Any]:
-        """Return the types of the arguments of some crashed timers."""
+        """Return the stored argument types of crashed timers, given the id of their signature."""
         return self._signatures[id].described
 
     def versions(self) -> list[int]:
@@ -116,11 +117,14 @@ class CrashedTimers:
         return [one.described[0] for one in self._signatures.values()]
 
     def note_problems(self, problem_of: Callable[[list[Any]], str]) -> None:
-        """Store why the code that starts cannot run a signature, for tools that lack the code."""
+        """Store for each signature why the starting node's code cannot run it, if it cannot.
+
+        Tools that lack the application's code show this reason.
+        """
         for id, kept in self._signatures.items():
             if (problem := problem_of(kept.described)) != kept.problem:
                 self._signatures[id] = kept._replace(problem=problem)
 
     def noted_problem(self, id: bytes) -> str:
-        """Return what `note_problems` has stored."""
+        """Return why the last code that started could not run a signature; "" if it could."""
         return self._signatures[id].problem

@@ -43,7 +43,7 @@ def next_run(expression: str, zone_name: str, time_ms: int) -> int:
 
 
 def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> int:
-    """Return the run after `time_ms` of the first local time after `start` that has one."""
+    """Return the first run after `time_ms`, trying the matching local times after `start`."""
     from cronsim import CronSim, CronSimError
 
     fields = _expanded(expression).split()
@@ -65,7 +65,7 @@ def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> 
 
 
 def _expanded(expression: str) -> str:
-    """Return the spelling that cronsim reads, which a node of 0.3.0 can follow too."""
+    """Return a cron expression in the spelling that cronsim and nodes of 0.3.0 can read."""
     return _NICKNAMES.get(expression.strip().lower()) or _UP_TO_SUNDAY.sub(r"\1-7", expression)
 
 

@@ -1,4 +1,4 @@
-"""Carries the caller's `decimal` context to its call, so that it computes what its unit test did.
+"""Carries the caller's `decimal` context to the node, so a call computes as in a unit test.
 
 A context other than the default follows the call as a second CBOR item, which release 1602308
 ignores: `[precision, rounding, least exponent, greatest exponent, capitals, clamp, [trap, ...]]`.
@@ -18,9 +18,13 @@ T = TypeVar("T")
 _SIGNALS = {one.__name__: one for one in decimal.DefaultContext.traps}
 _TRAPS: Any = [decimal.InvalidOperation, decimal.DivisionByZero, decimal.Overflow]
 _DEFAULT = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999, 1, 0, [], _TRAPS)
-"""Python's own; a program may change `decimal.DefaultContext`."""
+"""Python's original default context, spelled out because a program may change
+`decimal.DefaultContext`.
+"""
 _MOST_DIGITS = 1_000_000
-"""Any client may send a context, and one division takes time in proportion to the precision."""
+"""The highest precision that a call may use. Any client may send a context, and one division takes
+time in proportion to the precision.
+"""
 _settings = attrgetter("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
 
 
@@ -37,12 +41,15 @@ def own_context() -> decimal.Context | None:
 
 
 def suffix() -> bytes:
-    """Return what follows an encoded call."""
+    """Return the present `decimal` context, encoded to follow a call; b"" for the default one."""
     return b"" if (context := own_context()) is None else encode(_described(context))
 
 
 def context_in(suffix: bytes) -> decimal.Context | None:
-    """Return the context in what follows a call, if any; raise TypeError for a wrong one."""
+    """Return the `decimal` context from the bytes that follow an encoded call, or None.
+
+    A malformed context raises TypeError.
+    """
     try:
         if not suffix or type(described := decode_any(suffix)) is not list:
             return None
@@ -55,6 +62,6 @@ def context_in(suffix: bytes) -> decimal.Context | None:
 
 
 def run_in(context: decimal.Context | None, function: Callable[..., T], *args: Any) -> T:
-    """Call a function in a copy of a context; for None, of the present one."""
+    """Call a function in a copy of a `decimal` context, or for None of the present context."""
     with decimal.localcontext(context):
         return function(*args)

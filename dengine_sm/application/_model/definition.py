@@ -26,30 +26,33 @@ _NO_DEFAULT: Any = object()
 
 @attrs.frozen
 class Field:
-    """A part of the state: a plain value, or a container of plain values."""
+    """A declared field of a `Machine`: a plain value, or a container of plain values."""
 
     container: type | None
-    """`dict`, `set`, `list`, `Table`, or None for a plain value."""
+    """The field's container: `dict`, `set`, `list` or `Table`; None for a plain value."""
     types: tuple[Type, ...]
-    """Of the value, or of the items; two for a dict or table."""
+    """The type of the field's value or items; for a dict or table, the key type and the value type.
+    """
     default: Any
     orders: Mapping[str, Order] = {}
-    """Of a table: that of each index, and under no name that of the keys."""
+    """For a table, the sort order of each index by name, and under "" the order of the keys."""
     stored_as: str = ""
-    """Its name in the schema and in the rows."""
+    """The name of the field in the stored schema and in the rows."""
     inherits_indexes: bool = False
-    """A table without `table(...)`: it keeps the indexes that an earlier version has left to it."""
+    """Whether the field is a table that is declared without `table(...)`, and so keeps the indexes
+    of the class's earlier version.
+    """
     secrets: Sequence[str] = ()
-    """The parts that `Secret` marks; see `secret_parts`."""
+    """The parts of the field, its keys or its values, that `Secret` marks; see `secret_parts`."""
 
     @property
     def has_keys(self) -> bool:
-        """Whether it is a dict or a table."""
+        """Whether the field is a dict or a table."""
         return self.container in (dict, Table)
 
 
 class Defined(Protocol):
-    """A `Machine`, as the code that runs it sees it."""
+    """The attributes of a `Machine` class that the runtime uses."""
 
     fields: ClassVar[Mapping[str, Field]]
     operations: ClassVar[Mapping[str, Operation[Any, Any, Any]]]
@@ -69,21 +72,23 @@ MachineClass: TypeAlias = type[Defined]
 
 @attrs.frozen(eq=False)
 class Body:
-    """What one class, a machine or a part, declares itself."""
+    """What one `Machine` or `Part` class declares in its own body, without what it inherits."""
 
     cls: type
     members: Mapping[str, Any]
-    """Its attributes as they were written."""
+    """The attributes of the class, as they were written in its body."""
     fields: Mapping[str, Field]
-    """Their `stored_as` is empty unless it is given."""
+    """The fields that the body declares. Their `stored_as` is empty unless `StoredAs` gives it."""
     operations: Mapping[str, Operation[Any, Any, Any]]
 
 
 def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Body:
-    """Read a new class; `names` are those of the scope that defines it.
+    """Read the fields and methods that a new class declares in its own body.
+
+    `names` holds the names that are visible where the class is defined, to resolve annotations.
 
     Raises:
-        TypeError: with each field and method that cannot work.
+        TypeError: some fields or methods cannot work; the message lists them all.
     """
     annotations, members = inspect.get_annotations(cls), {**vars(cls)}
     taken = sorted({*annotations, *members} & reserved)
@@ -95,14 +100,17 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
                 fields[name] = field
     for name, member in members.items():
         with _collected(problems, f"{cls.__name__}.{name}"):
-            has_type = name in annotations or name.startswith("__")  # Python's own are fine
+            # Python's own attributes need no type.
+            has_type = name in annotations or name.startswith("__")
             hides_field = name in getattr(cls, "fields", ()) and isinstance(
                 member, dict | list | set
             )
             if not has_type and (hides_field or isinstance(member, Declared)):
                 raise TypeError("expected a type, or ClassVar")
             if isinstance(member, Operation):
-                operations[name] = new = copy(member)  # it may be another name for an inherited one
+                # The member is copied, because it may be another name for an inherited command or
+                # query.
+                operations[name] = new = copy(member)
                 new.name, new.function = name, observing(new.function)
                 new.read_types(names)
     _refuse(cls, problems)
@@ -111,7 +119,7 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
 
 @contextmanager
 def _collected(problems: list[str], place: str) -> Iterator[None]:
-    """Note an error in a class, and go on."""
+    """Add a TypeError or NameError of the block to `problems`, instead of raising it."""
     try:
         yield
     except (TypeError, NameError) as exc:
@@ -127,7 +135,11 @@ def _refuse(cls: type, problems: Sequence[str]) -> None:
 
 
 def bodies_of(cls: type) -> list[Body]:
-    """Return the bodies of a class and its bases, bases first; refuse those that do not combine."""
+    """Return the `Body` of a class and of each base, bases first.
+
+    It raises TypeError if two unrelated parts define the same name, or if a base that is no `Part`
+    has commands or queries.
+    """
     bodies: list[Body] = []
     for base in reversed(cls.__mro__):
         if "__body__" in vars(base):
@@ -144,7 +156,10 @@ def bodies_of(cls: type) -> list[Body]:
 
 
 def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Body]) -> None:
-    """Refuse a name that two unrelated parts define, unless it is a common base's or abstract."""
+    """Refuse a name that two unrelated parts both define.
+
+    The name is allowed if it comes from a common base, or if the first part has it as abstract.
+    """
     common = {*first.cls.__mro__} & {*second.cls.__mro__}
     inherited = {name for one in bodies if one.cls in common for name in one.members}
     for name in sorted({*first.members, *first.fields} & {*second.members, *second.fields}):
@@ -163,7 +178,8 @@ def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Bod
 
 def _own_field(cls: type, name: str, annotation: Any, names: Mapping[str, Any]) -> Field | None:
     """Return the field of an annotation; None for a `ClassVar`."""
-    # A class without bases, since `names` may have other meanings for their annotations.
+    # The annotation is resolved on a class without bases, since `names` may not fit the annotations
+    # of the bases.
     body = {"__annotations__": {name: annotation}, "__module__": cls.__module__}
     holder = type(cls.__name__, (), body)
     hint, extra = (get_type_hints(holder, None, dict(names), one)[name] for one in (False, True))
@@ -174,7 +190,7 @@ def _own_field(cls: type, name: str, annotation: Any, names: Mapping[str, Any]) 
 
 
 def fields_of(cls: type, before: Mapping[str, Field], added: Sequence[Body]) -> dict[str, Field]:
-    """Return all fields of a class, given those of the machine that it extends."""
+    """Return all fields of a class: `before`, from the machine it extends, and the added ones."""
     fields = {**before}
     for body in added:
         for name, field in body.fields.items():
@@ -197,13 +213,17 @@ def require_unhidden(bodies: Sequence[Body], added: Sequence[Body]) -> None:
 
 
 def _after(old: Field | None, field: Field, name: str) -> Field:
-    """Return a field with its stored name, and the indexes of an earlier version that it has."""
+    """Return a field with its stored name, and with the indexes that it inherits.
+
+    `old` is the same field in the earlier version of the class, if it has one.
+    """
     field = attrs.evolve(field, stored_as=field.stored_as or (old.stored_as if old else name))
     if old and old.stored_as != field.stored_as:
         raise TypeError(f"expected the stored name of the earlier version, {old.stored_as!r}")
     orders = {**field.orders}
     for index, order in old.orders.items() if old and field.inherits_indexes else ():
-        with suppress(TypeError):  # the new values lack its fields; a deploy refuses to lose it
+        # The new values may lack the index's fields. A deploy then refuses to lose a unique index.
+        with suppress(TypeError):
             orders |= orders_of(Declared({index: order.is_unique} if index else {}), *field.types)
     return attrs.evolve(field, orders=orders)
 
@@ -242,7 +262,9 @@ def converters_of(
     for body in added:
         for name in before.keys() & body.fields.keys():
             with named(f"{body.cls.__name__}.{name}"):
-                if f"convert_{name}" not in body.members:  # an inherited one has run already
+                # An inherited converter does not count, because it has already run for an earlier
+                # version.
+                if f"convert_{name}" not in body.members:
                     raise TypeError(
                         "an earlier version declares it, too: expected a static method "
                         f"convert_{name} that takes an old value and returns a new one"
@@ -266,7 +288,8 @@ def _key_classes(field: Field) -> list[frozenset[type]]:
 def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operation[Any, Any, Any]]:
     """Return all commands and queries of a class.
 
-    Inherited ones get its version, too: calls stay the same when its base is deleted.
+    Inherited methods get the version of this class too, so that their calls stay the same when the
+    base class is later deleted from the code.
     """
     operations: dict[str, Operation[Any, Any, Any]] = {}
     for body in bodies:

@@ -1,8 +1,9 @@
 """Records the crashes of timers, for operators.
 
-A one-off timer moves to `crashed_timers.py`. A periodic one stays, and gets a record in the row
-`FAILED_TIMERS`: `{timer: [command, crashes, error, time in ms, is periodic]}`. Release 0.4.0
-deleted one-off timers, and left one record there for all those of a command.
+A crashed one-off timer moves to the rows of `crashed_timers.py`. A periodic timer stays, and gets a
+record in the row `FAILED_TIMERS`: `{timer: [command, crashes, error, time in ms, is periodic]}`.
+Release 0.4.0 deleted crashed one-off timers, and left one record in that row for all such timers of
+a command.
 
 An error lacks the text of the exception, since that may hold data that a purge has to erase.
 """
@@ -24,7 +25,10 @@ from dengine_sm.storage._overlay import Overlay
 
 
 class Failure(NamedTuple):
-    """The crashes of a periodic command since its last success, or of timers that are gone."""
+    """The record of a periodic command's crashes since its last success.
+
+    A record that release 0.4.0 wrote may instead count one-off timers that it has deleted.
+    """
 
     name: str
     failures: int
@@ -34,14 +38,14 @@ class Failure(NamedTuple):
 
 
 def failures_in(rows: Overlay) -> dict[int, Failure]:
-    """Return the records by their timers; that of a periodic command ends with its schedule."""
+    """Return the records of crashes by timer number, without those of removed schedules."""
     found = {n: Failure(*one[:5]) for n, one in layout.read(rows, FAILED_TIMERS, {}).items()}
     periodic = Timers(rows).periodic() if found else ()
     return {n: one for n, one in found.items() if n in periodic or not one.is_periodic}
 
 
 def record(rows: Overlay, number: int, call: bytes, error: CommandFailed, time_ms: int) -> None:
-    """Count a crash, and keep the call of a one-off timer."""
+    """Record that a timer's command has crashed; a one-off timer's call is kept for a retry."""
     timers, (_, name, _, signature) = Timers(rows), decode_prefix(call)
     text = f"{error.error.partition(':')[0]}: at {error.file}:{error.line}"
     if number in timers.periodic():
@@ -53,7 +57,7 @@ def record(rows: Overlay, number: int, call: bytes, error: CommandFailed, time_m
 
 
 def dismiss(rows: Overlay, number: int) -> None:
-    """Delete the record of a timer, if it has one."""
+    """Delete the record of a timer's crashes, if it has one."""
     if (failures := failures_in(rows)).pop(number, None):
         _store(rows, failures)
 

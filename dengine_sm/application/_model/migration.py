@@ -37,18 +37,20 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 Declarations: TypeAlias = frozenset[tuple[str, str, bool]]
-"""Indexes that classes declare: the stored names of table and index, and whether it is unique."""
+"""A set of declared indexes. Each has the stored names of its table and of itself, and whether it
+is unique.
+"""
 
 _WHOLE_TABLE = b"", None
 
 
 @attrs.frozen
 class Target:
-    """What a deploy puts in force."""
+    """The goal of a deploy: a version of the class, and the indexes that other processes need."""
 
     version: int
     elsewhere: Declarations = frozenset()
-    """The indexes of other live processes; none of them is removed."""
+    """The indexes that other live processes declare; the deploy removes none of them."""
 
 
 def declarations_of(cls: MachineClass) -> Declarations:
@@ -61,10 +63,10 @@ def declarations_of(cls: MachineClass) -> Declarations:
 
 
 class Outline:
-    """What a deploy would change, as far as that follows from the schema.
+    """What a deploy would change, worked out from the class and the schema without reading rows.
 
     Raises:
-        SchemaError: it cannot be done.
+        SchemaError: the class cannot be deployed on this schema.
     """
 
     def __init__(self, binding: Binding, target: Target) -> None:
@@ -74,13 +76,15 @@ class Outline:
             for number, cls in sorted(binding.newest.versions.items())
             if binding.cls.version < number <= target.version
         ]
-        """Those that take force, in order."""
+        """The new versions of the class that the deploy puts in force, oldest first."""
         self.cls = cls = [binding.cls, *self.versions][-1]
         self.extended = binding.stored
-        """The schema after the edits of the version in force."""
+        """The stored schema with the edits that the code makes within the version in force, before
+        any new version is applied.
+        """
         if not binding.unknown:
             self.extended = schema.merged(binding.newest, binding.stored, Merge())
-        elif self.versions:  # the converters would lose it
+        elif self.versions:  # The converters would lose what newer code has added.
             schema.refuse(binding.cls, binding.unknown, "Add these to the earlier version, too")
         else:
             self.extended = schema.sorted_as(cls, binding.stored, binding.merge)
@@ -90,11 +94,15 @@ class Outline:
         """Whether the version in effect gains a field, a wider type or an index."""
         self.adds_unique = False
         self.indexes: dict[str, dict[str, bool]] = {}
-        """Of each stored table, by the name of its field."""
+        """For each stored table, by field name: its indexes after the deploy, and whether each is
+        unique.
+        """
         self.kept: dict[str, set[str]] = {}
-        """Those whose entries stay as they are."""
+        """For each stored table, by field name: the indexes that need not be built again."""
         self.resorted: dict[str, set[str]] = {}
-        """Unique ones that only get another order. Release 0.2.0 may have let duplicates in."""
+        """For each table, by field name: the unique indexes that are built again only because their
+        sort order changes. They may keep duplicates, which release 0.2.0 may have let in.
+        """
         self.rekeyed: set[str] = set()
         self.warnings: list[str] = []
         self.code_warnings = [*dict.fromkeys(binding.merge.code_warnings)]
@@ -158,7 +166,8 @@ class Outline:
     ) -> dict[str, bool]:
         had, wanted = old["indexes"], schema.indexes_of(field)
         if field.inherits_indexes:
-            # Release 0.2.0 lost these in a conversion, so the rows may no longer fit them.
+            # Release 0.2.0 lost inherited indexes in a conversion, so the rows may no longer fit
+            # them.
             for index in (
                 () if is_converted or "inherited" in old else sorted(wanted.keys() - had.keys())
             ):
@@ -186,13 +195,14 @@ def _tuples(entry: dict[str, Any], index: str) -> Tuples | None:
 
 
 def _enums(entry: dict[str, Any], index: str) -> enums.SortValues:
-    """Return what the members within the sort keys of an index, or of the keys, sort as."""
+    """Return the sort values of the enum members in an index, or for "" in the table's keys."""
     shape, values = parse_shape(entry["types"][1 if index else 0]), entry.get("enums", {})
     paths = paths_in(index) or [()]
     names = {
         name for path in paths for one in shapes_at(shape, path) for name in enums.names_in(one)
     }
-    if any(not [*shapes_at(shape, path)] for path in paths):  # within a dict
+    # The index reads a value within a dict, so any enum of the table may occur in it.
+    if any(not [*shapes_at(shape, path)] for path in paths):
         names = {*values}
     return {name: values[name] for name in names & values.keys()}
 
@@ -205,15 +215,21 @@ def _has_other_enums(old: dict[str, Any], new: dict[str, Any], index: str) -> bo
 
 
 def _sorts_otherwise(old: dict[str, Any], new: dict[str, Any], index: str) -> bool:
-    """Tell whether the sort keys of an index, or for no name those of the keys, are stale."""
+    """Tell whether a schema change makes the stored sort keys of an index out of date.
+
+    The index "" stands for the table's keys.
+    """
     before = _tuples(old, index)
-    # Release 0.2.0 left them as they were when a named tuple gained a field.
+    # Release 0.2.0 left the sort keys as they were when a named tuple gained a field.
     was_left = before is not None and before.has_fills() and "is_resorted" not in old
     return was_left or before != _tuples(new, index) or _has_other_enums(old, new, index)
 
 
 def _ambiguous_edits(old: dict[str, Any], new: dict[str, Any], index: str) -> list[str]:
-    """Name the tuples that have changed their fields, if a sort key does not tell its tuple."""
+    """Name the named tuples whose fields have changed, if the index cannot be sorted again.
+
+    That is the case if a sort key does not show which tuple of a union it was made from.
+    """
     before, after = ([*one.all()] if (one := _tuples(entry, index)) else [] for entry in (old, new))
     fields = {one.name: one.names for one in before if one.names}
     edited = [
@@ -230,7 +246,7 @@ def adopt(rows: Overlay, newest: MachineClass, target: Target | int) -> Outline:
     """Put the fields of a version in force, converting what the state holds.
 
     Raises:
-        SchemaError, ConversionFailed: roll the rows back.
+        SchemaError, ConversionFailed: the state does not fit; the caller must roll the rows back.
     """
     target = Target(target) if isinstance(target, int) else target
     if is_new := rows.get(SCHEMA) is None:
@@ -267,7 +283,10 @@ def _has_dropped(stored: StoredShape) -> bool:
 
 
 def _store(rows: Overlay, old: Binding, new: Schema) -> Binding:
-    """Write a schema, and the defaults of new fields, so that an edit of one changes nothing."""
+    """Write a schema, store the defaults of new fields, and delete the dropped fields.
+
+    The defaults are stored so that a later edit of a default in the code does not change the state.
+    """
     rows.update({SCHEMA: encode(new)})
     binding, before = Binding(old.newest, rows), old.stored["fields"]
     for key, name, field in fields_by_stored_name(binding.cls):
@@ -313,7 +332,7 @@ def _convert(rows: Overlay, old: Binding, cls: MachineClass, names: Collection[s
 
 
 def _values(old: Binding, cls: MachineClass, name: str, before: Collection[Any]) -> list[Any]:
-    """Return the converted values of a field; or raise for all that fail."""
+    """Return the converted values of a field, or raise `ConversionFailed` with every failure."""
     values, failures = [], list[tuple[str, ConversionFailed]]()
     for at, value in enumerate(before):
         try:
@@ -327,7 +346,7 @@ def _values(old: Binding, cls: MachineClass, name: str, before: Collection[Any])
 
 
 def _index(rows: Overlay, binding: Binding, outline: Outline) -> None:
-    """Put the indexes of an outline in force; new ones are left to be built."""
+    """Store the indexes of an outline in the schema; the caller has to build the new indexes."""
     fields: Mapping[str, dict[str, Any]] = binding.stored["fields"]
     for key, name, field in fields_by_stored_name(binding.cls):
         if field.container is Table:
@@ -363,7 +382,7 @@ def unready_indexes(rows: Rows) -> dict[str, list[str]]:
 
 
 def build_indexes(rows: Overlay, binding: Binding) -> None:
-    """Complete the indexes that `adopt` has left; raise ValueError for a row that does not fit."""
+    """Build the indexes that `adopt` has left unbuilt; raise ValueError if a row does not fit."""
     unready = unready_indexes(rows)
     for key, name, _ in fields_by_stored_name(binding.cls):
         if key in unready:
@@ -384,7 +403,7 @@ def convert_some(rows: Overlay, binding: Binding, most: int) -> None:
         rows.update({CONVERTING: encode(converting | {key: [at, stop]})})
     elif key not in names and binding.stored["fields"].get(key, {}).get("earlier"):
         raise ValueError(f"this code lacks the field {key}")
-    else:  # done, or dropped
+    else:  # All values are converted, or the field was dropped.
         finish_converting(rows, key)
 
 

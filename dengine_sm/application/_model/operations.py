@@ -64,11 +64,17 @@ M_contra = TypeVar("M_contra", contravariant=True)
 
 CodecOf: TypeAlias = Callable[[Type], Codec]
 Answer: TypeAlias = tuple[bool, Any]
-"""Whether a command succeeded, and its encoded result or error; for a local call, its result."""
+"""Whether a command succeeded, and its encoded result or error. A successful local call has its
+result itself, not encoded.
+"""
 
 
 class Parsed(list[Any]):
-    """All arguments of a call, in place of them: made from text, so their validators have run."""
+    """A list of all arguments of a call, which is passed as the call's only argument.
+
+    It marks arguments that were parsed from text, so their validators have run and need not run
+    again.
+    """
 
 
 class Operation(Generic[M_contra, P, R_co]):
@@ -79,13 +85,15 @@ class Operation(Generic[M_contra, P, R_co]):
     def __init__(self, function: Callable[Concatenate[M_contra, P], R_co]) -> None:
         self.function: Any = function
         self.version = 0
-        """The version of its class, which has a copy of each method that it inherits."""
+        """The version of the method's class. A subclass has its own copy of each inherited method,
+        with the subclass's version.
+        """
         self.data_name = ""
-        """The `data_name` of that class."""
+        """The `data_name` of the method's class."""
         self.versions: Mapping[int, Any] = {}
-        """All versions of that class, by number."""
+        """All versions of the method's class, by number."""
         self.is_strict = False
-        """Whether that class refuses warnings."""
+        """Whether the method's class turns warnings into errors."""
         self.name: str = function.__name__
         self.__doc__ = function.__doc__
 
@@ -110,12 +118,16 @@ class Operation(Generic[M_contra, P, R_co]):
         return scope.run(self.function, args, kwargs, self.is_read_only, machine=machine)
 
     def invoke(self, scope: Any, args: Sequence[Any], codec_of: CodecOf | None = None) -> Any:
-        """Run the method, and return its result: as an answer, or without `codec_of` as a copy."""
+        """Run the method; return its encoded result, or without `codec_of` a copy of the result."""
         finish = self.copy_of if codec_of is None else partial(self.answer, codec_of=codec_of)
         return scope.run(self.function, args, {}, self.is_read_only, finish)
 
     def invoke_in_past(self, scope: Any, args: Sequence[Any]) -> Any:
-        """Do what `invoke` does, and remember the newer fields of the records in the result."""
+        """Run a query on an earlier state, and return a copy of its result.
+
+        For the records in the result, it remembers the stored fields that their classes lack, so
+        that a command can store these records again without loss.
+        """
 
         def finish(result: Any) -> Any:
             result = coerced(self.result_type, copied(result))
@@ -124,7 +136,8 @@ class Operation(Generic[M_contra, P, R_co]):
             return self.copy_of(result)
 
         if not any(isinstance(part, Structure) for part in self.result_type.reachable()):
-            return self.invoke(scope, args)  # it returns nothing that could be put back
+            # The result has no record that a command could store again.
+            return self.invoke(scope, args)
         return PastRecords.read_by(scope.run, self.function, args, {}, self.is_read_only, finish)
 
     def attempt(
@@ -152,7 +165,7 @@ class Operation(Generic[M_contra, P, R_co]):
             return False, answer_of(exc, self.function, codec_of)
 
     def run_in(self, scope: Any, args: Sequence[Any]) -> Any:
-        """Run the method for a caller in this process, which gets what any other would."""
+        """Run the method for a caller in this process, with the outcome a remote caller gets."""
         caught: list[Any] = []
 
         def keep(error: BaseException) -> None:
@@ -162,7 +175,8 @@ class Operation(Generic[M_contra, P, R_co]):
         succeeded, value = self.attempt(keep, self.invoke, scope, args)
         if succeeded:
             return value
-        # A plain copy of the answer leaves the exception its locals, for a debugger.
+        # The error is decoded from a plain copy of the answer, so that the original exception keeps
+        # its local variables for a debugger.
         raise raised_here(caught.pop(), self.error_in(bytes(value)))
 
     def failure_of(self, exc: BaseException) -> DEngineError:
@@ -213,7 +227,7 @@ class Operation(Generic[M_contra, P, R_co]):
         return defaults
 
     def belong_to(self, machine: Any) -> Self:
-        """Give calls and answers the version of a class."""
+        """Attach the method to a class, whose version its calls and answers then carry."""
         self.version, self.data_name = machine.version, machine.data_name
         self.versions, self.is_strict = machine.versions, machine.__is_strict__
         return self
@@ -226,13 +240,19 @@ class Operation(Generic[M_contra, P, R_co]):
         return [self.version, self.name, values, self.data_name]
 
     def with_past_records(self, bound: Sequence[Any]) -> tuple[list[Any], bytes] | None:
-        """Return a command's arguments and their suffix, if it gets records of the past."""
+        """Return a command's encoded arguments and suffix, if they hold records from the past.
+
+        These are records that a query has read from an earlier state. Without any, it returns None.
+        """
         if self._has_records and PastRecords.exist() and not self.is_read_only:
             return PastRecords().sent(self.types, bound)
         return None
 
     def parts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], bytes]:
-        """Return `fields`, and what follows them: above all, the `decimal` and trace contexts."""
+        """Return a call as CBOR data, and the bytes that follow it.
+
+        These bytes mainly hold the caller's `decimal` context and trace context.
+        """
         fields, suffix = self.fields(args, kwargs), decimals.suffix() + spans.suffix()
         may_put_back = self._has_records and PastRecords.exist()
         if may_put_back and (sent := self.with_past_records(self.bind(args, kwargs))):
@@ -240,12 +260,12 @@ class Operation(Generic[M_contra, P, R_co]):
         return fields, suffix
 
     def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int | str) -> bytes:
-        """Return `parts` encoded."""
+        """Encode a call with its contexts; `session` is session and sequence, or a key."""
         fields, suffix = self.parts(args, kwargs)
         return encode([*fields, *session]) + suffix
 
     def plainest(self, values: Sequence[Any]) -> list[Any]:
-        """Return encoded arguments without the defaults that an edit may have added."""
+        """Return encoded arguments without default values, which a later edit may have added."""
         plain = [*map(without_defaults, self.types, values)]
         for at, default in reversed(self.encoded_defaults.items()):
             if plain[at:] == [without_defaults(self.types[at], default)]:
@@ -265,13 +285,16 @@ class Operation(Generic[M_contra, P, R_co]):
     def received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Sequence[Any]:
         """Return checked copies of all arguments, as if they had been sent; or raise TypeError."""
         copies = [*self.bind(args, kwargs)]
-        outer = None if self.has_exact_arguments else CALLED.set(self)  # exact ones never warn
+        # Arguments of exact types never cause a warning.
+        outer = None if self.has_exact_arguments else CALLED.set(self)
         try:
             for at, value in enumerate(copies):
-                if value is not self._defaults[at] or at in self.encoded_defaults:  # `int = None`
+                # A default that does not fit its type, as in `x: int = None`, is passed on
+                # unchecked.
+                if value is not self._defaults[at] or at in self.encoded_defaults:
                     try:
                         copies[at] = self.types[at].copier(value)
-                    except TypeError:  # it may still be converted
+                    except TypeError:  # The value may still be convertible to the type.
                         copies[at] = self.codecs[at].decode(self._encode(at, value))
         finally:
             if outer:
@@ -301,7 +324,8 @@ class Operation(Generic[M_contra, P, R_co]):
     def _encode(self, at: int, value: Any) -> Any:
         type_ = self.types[at]
         try:
-            # A node may pass on an immutable argument itself, so that one needs the exact class.
+            # A node may hand an immutable argument to the command without a copy, so such an
+            # argument must have the exact class.
             return encode_value(self.codecs[at], value, type_ if type_.is_mutable else None)
         except TypeError as exc:
             raise TypeError(f"{self.name}: {self.arguments[at]}: {exc}") from None
@@ -316,7 +340,7 @@ class Operation(Generic[M_contra, P, R_co]):
         return [*self.bind(given, {})]
 
     def answer(self, result: Any, codec_of: CodecOf = call_codec) -> bytes | None:
-        """Return a result as an answer, with the version that gave it; None for None."""
+        """Encode a result with the version of the class that gave it; None stays None."""
         if result is None and NoneType in self.result_type.classes:
             return None
         self._require_declared(result)
@@ -379,20 +403,27 @@ class Query(Operation[M_contra, P, R_co]):
     is_read_only = True
 
 
-# The decorators. Two statements, because pyright takes only those for aliases of the classes.
+# These are the decorators. They are two statements, because only then does pyright take them for
+# aliases of the classes.
 command = Command
 query = Query
 
 
 def require_own(error: BaseException) -> None:
-    """Raise an error of the node or its storage again, and one such as `KeyboardInterrupt`."""
+    """Raise an error again unless it is a failure of the called method itself.
+
+    That raises the errors of the node and its storage, and exceptions such as `KeyboardInterrupt`.
+    """
     is_of_node = isinstance(error, DEngineError) and not isinstance(error, Rejected)
     if is_of_node or not isinstance(error, Exception):
         raise error
 
 
 def require(kind: type[Operation[Any, Any, Any]], call: object, machine: Any = None) -> None:
-    """Raise TypeError unless a call is a method with the right mark, of any version of a class."""
+    """Raise TypeError unless `call` is a command or a query, whichever `kind` names.
+
+    If `machine` is given, the method also has to belong to some version of that class.
+    """
     if not isinstance(call, kind):
         name = kind.__name__.lower()
         raise TypeError(f"expected a method of a class, marked with @{name}, observed {call!r:.80}")
@@ -403,15 +434,19 @@ def require(kind: type[Operation[Any, Any, Any]], call: object, machine: Any = N
 
 
 def own_method(kind: type[Operation[Any, Any, Any]], call: Any, machine: Any) -> Any:
-    """Return a method as a machine has it, if it is one of a part; raise as `require` does."""
+    """Return the machine's own version of a `Part`'s method, and any other method unchanged.
+
+    It raises TypeError for a wrong method, as `require` does.
+    """
     require(kind, call, machine)
     return call if call.version else of_part(machine, call) or call
 
 
 def of_part(machine: Any, call: Any) -> Operation[Any, Any, Any] | None:
-    """Return a machine's own method for that of a part, or for a call of it; None for others.
+    """Return the machine's own method for a `Part`'s method or for a call of one; else None.
 
-    It is that of the oldest version with the part, which is accepted whichever is in force.
+    The method comes from the oldest version of the machine that has the part, because a call of
+    that version is accepted whichever version is in force.
     """
     for cls in () if call.version else machine.versions.values():
         if call.data_name in cls.__parts__ and call.name in cls.operations:
@@ -444,7 +479,7 @@ def result_of(
         return decode_answer(operation.result_type, value)
     except (TypeError, ValueError) as exc:
         if operation.result_type.classes == {NoneType}:
-            return None  # newer code returns something
+            return None  # Newer code returns a result that this caller does not expect.
         problem = f"its result does not fit this program's type, {operation.result_type}: {exc}"
         if call.is_read_only:
             raise TypeError(f"{call.name}: {problem}") from None
@@ -453,7 +488,7 @@ def result_of(
 
 @contextmanager
 def named(place: str) -> Iterator[None]:
-    """Say where in a class an error is."""
+    """Raise a TypeError or NameError of the block as a TypeError that begins with `place`."""
     try:
         yield
     except (TypeError, NameError) as exc:

@@ -32,16 +32,18 @@ from dengine_sm.storage._rows import Rows
 C = TypeVar("C", bound=Command[Any, Any, Any])
 
 _MISSED_MS = 60_000
-"""A run counts as missed if it is later than this."""
+"""A periodic run counts as missed if it is overdue by more than this time."""
 _CORRECTION_MS = 3_600_000
-"""A clock that goes back by more was wrong, and so were the runs that it has planned."""
+"""If the clock goes back by more than this, it is taken to have been wrong, and all periodic runs
+are planned again.
+"""
 
 logger = logging.getLogger("dengine_sm.application")
 
 
 @attrs.frozen
 class Schedule:
-    """When a command runs."""
+    """The times at which a periodic command runs, and what happens to missed runs."""
 
     when: int | str
     """An interval in milliseconds, or a cron expression."""
@@ -54,19 +56,22 @@ class Schedule:
         return f"{self.when} {self.zone}"
 
     def after(self, time_ms: int) -> int:
-        """Return the first time after another; raise ValueError if there is none."""
+        """Return the time of the first run after a time; raise ValueError if there is none."""
         if isinstance(self.when, int):
             return (time_ms // self.when + 1) * self.when
         return next_run(self.when, self.zone, time_ms)
 
     def waits_out(self, jump_ms: int) -> bool:
-        """Tell whether the next run keeps its time when the clock is set back, so none repeats."""
+        """Tell whether the next run keeps its time after the clock went back by `jump_ms`.
+
+        Keeping the time ensures that no run is repeated.
+        """
         return jump_ms <= _CORRECTION_MS and (isinstance(self.when, str) or jump_ms <= self.when)
 
     def skips(self, timer: Scheduled, time_ms: int) -> bool:
-        """Tell whether a due timer is left out, because even the latest run is missed."""
+        """Tell whether a due timer is skipped: `missed` is "skip", and no recent run is due."""
         is_late = self.missed == "skip" and bool(timer[0]) and time_ms - timer[1] > _MISSED_MS
-        with suppress(ValueError):  # `set_next` reports it
+        with suppress(ValueError):  # `set_next` reports an invalid schedule.
             return is_late and self.after(time_ms - _MISSED_MS - 1) > time_ms
         return is_late
 
@@ -133,13 +138,17 @@ def _declare(schedule: Schedule, call: C) -> C:
         raise TypeError(f"{call.name}: expected no parameters, since it is periodic")
     if "schedule" in vars(call):
         raise TypeError(f"{call.name}: expected one schedule; give the other to a second command")
-    call = copy(call)  # it may be that of an earlier version
+    # The command is copied, because it may belong to an earlier version of the class.
+    call = copy(call)
     vars(call)["schedule"] = schedule
     return call
 
 
 def check_schedules(machine: MachineClass) -> None:
-    """Warn of each cron expression with six fields, since other tools end those with the year."""
+    """Warn of each cron expression with six fields.
+
+    Here the extra field is the second, at the front; other tools read it as the year, at the end.
+    """
     for call in machine.operations.values():
         schedule = vars(call).get("schedule")
         if schedule and len(str(schedule.when).split()) == 6:
@@ -159,7 +168,7 @@ def declared_by(machine: MachineClass) -> dict[str, str]:
 
 
 def stored_in(rows: Rows) -> dict[str, str]:
-    """Describe the stored schedules in the same way."""
+    """Describe the stored schedules as text, by the names of their commands."""
     stored = layout.read(rows, SCHEDULES, {})
     return {name: f"{Schedule(*one[1:4])}, missed={one[3]}" for name, one in stored.items()}
 
@@ -170,11 +179,11 @@ def adopt(
     """Make the schedules of a class take effect, and end the others.
 
     Args:
-        rows: get the changes.
-        machine: the version in effect.
-        time_ms: the present.
+        rows: the rows to change.
+        machine: the class of the version in force.
+        time_ms: the present wall-clock time.
         kept: the commands whose stored schedules stay as they are.
-        keeps_missed: whether a schedule ends only after its missed or postponed run.
+        keeps_missed: whether a removed schedule stays until its missed or postponed run is done.
     """
     timers, before = Timers(rows), layout.read(rows, SCHEDULES, {})
     after = {name: before[name] for name in sorted(kept & before.keys())}
@@ -204,16 +213,18 @@ def set_next(timers: Timers, number: int, call: bytes, schedule: Schedule, time_
     """Set a timer for the first run after a time."""
     try:
         timers[number] = 1, schedule.after(time_ms), call
-    except ValueError as exc:  # another node has checked it
+    # The schedule was valid on the node that stored it, which may know other time zones.
+    except ValueError as exc:
         logger.error("the schedule %s pauses until a node adopts it again: %s", schedule, exc)
 
 
 def set_back(rows: Overlay, time_ms: int) -> None:
-    """Move the runs that were planned by a clock that was ahead."""
+    """Plan the next runs of periodic commands again, after the wall clock was set back."""
     timers, (jump_ms, idle_ms) = Timers(rows), wall_clock.last_jump(rows)
     for number, schedule in in_force(rows).items():
         if schedule.waits_out(jump_ms) or number in timers.parked:
             continue
         if (timer := timers.get(number)) and timer[1] > time_ms:
-            # From the last entry on: a run may have become due before the jump was noticed.
+            # The run is planned from the time of the last entry, because a run may have become due
+            # before the jump was noticed.
             set_next(timers, number, timer[2], schedule, time_ms - idle_ms)

@@ -4,14 +4,16 @@
                                      "stamp": 1, "earlier": {stamp: [version, shape]}}}}
 
 `earlier` describes values of a dict or table that are not converted yet. A table also has
-`"indexes": {"show,placed": is_unique}`; every node keeps these up to date, whatever its class says.
-Its `"inherited"` lists those that an earlier version declared, and `"is_resorted"` says that
-its sort keys have the fields that their named tuples have gained. If it sorts by members of
-enums that equal values, `"enums"` has those values, and the container is `BY_VALUE`.
+`"indexes": {"show,placed": is_unique}`; every node keeps these indexes up to date, whatever its
+class says. A table's `"inherited"` lists the indexes that an earlier version declared, and
+`"is_resorted"` says that its sort keys have the fields that their named tuples have gained. If a
+table sorts by enum members that equal their values, `"enums"` has those values, and the container
+is `BY_VALUE`.
 
-The row `EARLIER_SCHEMAS` has `[schema, end]` for those of this version that were in force before,
-the newest first. `end` names the drop that has made one unusable, or is empty.
-`FINISHED_DROPS` has the fingerprints of classes whose drops are done; a rollback repeats none.
+The row `EARLIER_SCHEMAS` has `[schema, end]` for each earlier schema of this version, the newest
+first. `end` names the drop that has made that schema unusable, or is empty. `FINISHED_DROPS` has
+the fingerprints of classes whose drops are done, so that a rollback to one of these classes does
+not drop the fields again.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ Schema: TypeAlias = dict[str, Any]
 REMEMBERED = 32
 """How many deploys a rollback can go back."""
 BY_VALUE = "Table with enums sorted by value"
-"""Release 0.2.0 refuses such a container; it would sort the members by name."""
+"""The stored container name of a table that sorts enum members by their values.
+
+Release 0.2.0 does not know the name, and refuses the table instead of sorting it by member name.
+"""
 
 
 def described(field: Field) -> dict[str, Any]:
@@ -51,17 +56,21 @@ def described(field: Field) -> dict[str, Any]:
 
 
 def with_enums(entry: dict[str, Any], field: Field) -> dict[str, Any]:
-    """Return the entry of a table with what the members of the class's enums sort as."""
+    """Return a table's schema entry with the values by which its enum members are sorted."""
     sorted_by = [one for order in field.orders.values() for types in order.types for one in types]
     if "enums" not in entry and not enums.sort_values(sorted_by):
         return entry
-    # All of them: other code may keep an index that this class lacks.
+    # All enums of the table are recorded, because other code may keep an index that this class
+    # lacks.
     values = enums.sort_values(field.types) | enums.sort_values(sorted_by)
     return entry | {"container": BY_VALUE, "enums": dict(sorted(values.items()))}
 
 
 def sorted_as(cls: MachineClass, stored: Schema, merge: Merge) -> Schema:
-    """Return a newer schema whose tables sort enums and named tuples as an older class does."""
+    """Adapt a schema of newer code to an older class, for a rollback.
+
+    In the result, tables sort enum members and named tuples as the older class does.
+    """
     fields = {**stored["fields"]}
     for key, field in ((one.stored_as, one) for one in cls.fields.values() if one.orders):
         shapes = [*map(parse_shape, fields[key]["types"])]
@@ -71,7 +80,8 @@ def sorted_as(cls: MachineClass, stored: Schema, merge: Merge) -> Schema:
         values, entry = {**fields[key].get("enums", {})}, with_enums(fields[key], field)
         for enum in enums.classes_in(field.types) if "enums" in entry else ():
             name, own = merge.enums.get(enum, enum.__name__), entry["enums"].get(enum.__name__, {})
-            # A newer member keeps its value, unless an older one has that value again.
+            # A member that newer code has added keeps its value, unless a member of the older class
+            # has that value.
             newer = {k: v for k, v in values.pop(name, {}).items() if v not in own.values()}
             values |= {name: dict(sorted((newer | own).items()))} if own else {}
         fields[key] = entry | {"types": [*map(serialize_shape, shapes)]}
@@ -80,7 +90,7 @@ def sorted_as(cls: MachineClass, stored: Schema, merge: Merge) -> Schema:
 
 
 def container_of(entry: dict[str, Any]) -> str | None:
-    """Return the name of a field's container, given its entry."""
+    """Return the name of a field's container, given the field's entry in the schema."""
     name: str | None = entry["container"]
     return Table.__name__ if name == BY_VALUE else name
 
@@ -107,19 +117,19 @@ def _drops_of(newest: MachineClass, cls: MachineClass) -> list[str]:
 
 
 def fingerprint(newest: MachineClass, cls: MachineClass) -> bytes:
-    """Return what is equal for a version of programs with the same fields and drops."""
+    """Return a digest of one version of a class: its fields, and the fields that it drops."""
     fields = {key: described(field) for key, _, field in fields_by_stored_name(cls)}
     drops = _drops_of(newest, cls)
     return sha256(encode([fields, drops] if drops else fields)).digest()[:8]
 
 
 def has_dropped(rows: Rows, newest: MachineClass, cls: MachineClass) -> bool:
-    """Tell whether a class has been in force with its drops done."""
+    """Tell whether this class was deployed before, and its dropped fields were deleted then."""
     return fingerprint(newest, cls) in layout.read(rows, FINISHED_DROPS, [])
 
 
 def note_drops(rows: Overlay, newest: MachineClass, cls: MachineClass) -> None:
-    """Note that nothing is stored of what a class drops."""
+    """Record that the fields which a class drops are deleted, so that this is not done again."""
     if _drops_of(newest, cls) and not has_dropped(rows, newest, cls):
         earlier = layout.read(rows, FINISHED_DROPS, [])[:REMEMBERED]
         rows.update({FINISHED_DROPS: encode([fingerprint(newest, cls), *earlier])})
@@ -147,9 +157,9 @@ def refuse(cls: MachineClass, problems: Sequence[str], advice: str) -> None:
 
 
 def merged(newest: MachineClass, stored: Schema, merge: Merge) -> Schema:
-    """Return a schema for both the stored values and those of the class; see `Merge`.
+    """Return a schema that can read both the stored values and the class's values; see `Merge`.
 
-    It has only the fields of the class, and the indexes that are stored.
+    The result has only the fields of the class, and the indexes that are stored.
     """
     cls = version_of(newest, stored["version"])
     for key in sorted(stored["fields"].keys() - {one.stored_as for one in cls.fields.values()}):
@@ -195,13 +205,16 @@ def _merged_field(
 
 
 def require_usable(newest: MachineClass, cls: MachineClass, merge: Merge, rows: Rows) -> None:
-    """Refuse a class that lacks something stored, unless it has run here; or that a drop ended.
+    """Raise `SchemaError` if a class may not run on the stored schema.
+
+    A class that lacks a stored field is refused, unless it has run on this data before, as in a
+    rollback. Even then it is refused if a later deploy has dropped one of its fields.
 
     Args:
-        newest: of the program.
-        cls: the version in force.
-        merge: of that with the schema.
-        rows: have the earlier schemas.
+        newest: the newest class of this program.
+        cls: the class of the version in force.
+        merge: the comparison of `cls` with the stored schema.
+        rows: the rows that hold the earlier schemas.
     """
     problems, end = [*merge.problems, *merge.unknown], None
     if not merge.problems and (merge.unknown or merge.changes):
@@ -232,8 +245,9 @@ def _fits(newest: MachineClass, earlier: Schema) -> bool:
 
 
 def remember(rows: Overlay, before: Schema, changes: Sequence[Change]) -> None:
-    """Note a schema that some changes have replaced, so that its classes are recognized."""
-    if any(one.kind == "version" for one in changes):  # its number refuses them
+    """Keep the schema that a deploy has replaced, so that a rollback to its code is recognized."""
+    # After a new version, older classes are refused by their version number alone.
+    if any(one.kind == "version" for one in changes):
         if rows.get(EARLIER_SCHEMAS):
             rows.update({EARLIER_SCHEMAS: None})
     elif any(one.kind in ("add", "widen", "drop") for one in changes):

@@ -1,8 +1,9 @@
-"""Which code each node of a cluster offers, and which deploys that allows.
+"""Records which code each node of a cluster runs, and decides which deploys that allows.
 
-The row `NODES` has `{node: [time, versions, schedules, indexes, commands, is_known]}`; see
-`Offer`. Nodes up to 0.3.0 write only the time and the versions, and those of 0.4.0 omit the last
-field; all keep the rest of the others' offers. A node that only reads makes no offer.
+A node's description of its code is its offer. The row `NODES` has `{node: [time, versions,
+schedules, indexes, commands, is_known]}`; see `Offer`. Nodes up to 0.3.0 write only the time and
+the versions, and nodes of 0.4.0 omit the last field. All releases keep the extra fields in other
+nodes' offers. A node that only reads makes no offer.
 """
 
 from __future__ import annotations
@@ -23,24 +24,27 @@ from dengine_sm.storage._rows import Rows
 
 ANNOUNCE_MS = 60_000
 _SILENT_MS = 3 * ANNOUNCE_MS
-"""After this time, a silent node no longer holds up a new schema."""
+"""A node that has not renewed its offer for this long no longer holds up a deploy."""
 
 
 @attrs.frozen
 class Offer:
-    """The code of one node."""
+    """What one node tells the other nodes of its cluster about its code."""
 
     versions: dict[int, bytes]
-    """The fingerprint of each."""
+    """The schema fingerprint of each version of the node's class, by version number."""
     schedules: dict[str, str] = attrs.field(factory=dict)
     indexes: Declarations = frozenset()
-    """Those of all processes that share the node."""
+    """The indexes that any of the processes that share the node declares."""
     commands: frozenset[bytes] = frozenset()
-    """The ids of their signatures; none while the node waits to become the service."""
+    """The signature ids of the node's commands; empty while the node waits to become the service.
+    """
     is_known: bool = True
-    """Whether it runs timers and tasks, and has sent a command or is a recorded program."""
+    """Whether the node runs timers and tasks, and its process has sent a command or belongs to a
+    program that the row `SERVICE` lists.
+    """
     is_earlier_release: bool = False
-    """Whether the node runs 0.3.0 or earlier, which expects to agree to every deploy."""
+    """Whether the node runs 0.3.0 or earlier; no deploy may happen without its agreement."""
 
     @property
     def runs_jobs(self) -> bool:
@@ -56,7 +60,9 @@ class Offer:
 def record_heartbeat(
     rows: Overlay, node: str, elapsed_ms: int, *offer: Any
 ) -> dict[str, list[Any]]:
-    """Note what a node offers, and forget those that are silent while others are not.
+    """Store a node's offer, and forget the nodes that have been silent for three minutes.
+
+    A time during which all nodes were silent does not count.
 
     Returns:
         For each live node, the time of its offer and the fingerprint of each of its versions.
@@ -76,17 +82,18 @@ def record_heartbeat(
 
 
 def offer_of(newest: MachineClass) -> dict[int, bytes]:
-    """Return what a program offers."""
+    """Return the schema fingerprint of each version of a program's class, by version number."""
     return {number: fingerprint(newest, cls) for number, cls in newest.versions.items()}
 
 
 def announce(rows: Overlay, own: Offer, node: str, elapsed_ms: int) -> None:
-    """Offer a program's code; a node without a name is alone."""
+    """Store the offer of a node. A lone node, which has no name, deletes all offers instead."""
     if node:
         declared = own.versions, own.schedules, sorted(own.indexes), sorted(own.commands)
         record_heartbeat(rows, node, elapsed_ms, *declared, own.is_known)
     elif rows.get(NODES):
-        rows.update({NODES: None})  # of the cluster that a backup came from
+        # These offers are from the cluster that a restored backup came from.
+        rows.update({NODES: None})
 
 
 def withdraw(rows: Overlay, names: Collection[str]) -> None:
@@ -97,7 +104,7 @@ def withdraw(rows: Overlay, names: Collection[str]) -> None:
 
 
 def offers(rows: Rows, but: str = "") -> dict[str, Offer]:
-    """Return the offer of each live node, except for one."""
+    """Return the offer of each live node by its name, without the node that `but` names."""
     nodes = layout.read(rows, NODES, {})
     return {name: _offer_in(*one[1:]) for name, one in nodes.items() if name not in ("", but)}
 
@@ -111,7 +118,7 @@ def _offer_in(versions: dict[int, bytes], *declared: Any) -> Offer:
 
 
 def live(rows: Rows) -> dict[str, dict[int, bytes]]:
-    """Return the versions of each live node."""
+    """Return the schema fingerprints of each live node's versions, by the node's name."""
     return {name: one[1] for name, one in layout.read(rows, NODES, {}).items() if name}
 
 
@@ -126,7 +133,10 @@ def kept_schedules(others: Collection[Offer], stored: dict[str, str]) -> set[str
 
 
 def agreed(rows: Rows, own: dict[int, bytes]) -> int | None:
-    """Return the newest version that all live nodes have, if they have this program's fields."""
+    """Return the newest version of the class that all live nodes have.
+
+    The result is None unless every node has the same schema for it as this program.
+    """
     offers = [own, *live(rows).values()]
     version = min(map(max, offers))
     return version if all(one.get(version) == own.get(version, b"") for one in offers) else None
@@ -135,9 +145,9 @@ def agreed(rows: Rows, own: dict[int, bytes]) -> int | None:
 def allows(rows: Rows, own: dict[int, bytes], outline: Outline) -> bool:
     """Tell whether the live nodes allow a deploy now.
 
-    Nodes with other code can run on a schema that has gained something, and never take that back
-    while a live node declares it. Every other change needs their agreement: it would either stop
-    them, or they would undo it with their next command.
+    Nodes with other code can run on a schema that has gained a field, a wider type or an index, and
+    they never remove that addition while a live node declares it. Every other change needs their
+    agreement: it would either stop them, or they would undo it with their next command.
     """
     if (version := agreed(rows, own)) is not None and version >= outline.cls.version:
         return True

@@ -28,7 +28,11 @@ _IS_CREATING = ContextVar("is_creating", default=False)
 
 
 class Scope:
-    """What a machine has behind its attribute `__scope__`, so that it reserves no other name."""
+    """The runtime state of one `Machine` instance: its rows, its time, and its running call.
+
+    The instance keeps all of it in the attribute `__scope__`, so that no other name is reserved on
+    users' classes.
+    """
 
     def __init__(self, binding: Binding, rows: Overlay, machine: Any = None) -> None:
         self.binding, self.rows = binding, rows
@@ -36,14 +40,19 @@ class Scope:
         self.has_read_time = False
         """Whether a method has read `now`."""
         self.seed: tuple[int, ...] = ()
-        """Of the random numbers; a new object for each command."""
+        """The seed of the command's random numbers. Each command gets a new tuple, by whose
+        identity `random` notices a new command.
+        """
         self.origins: Origins | None = None
-        """Set if the scope serves one run of a command for an older caller."""
+        """The origins of the arguments' records, if this scope runs one command for a caller with
+        older code; otherwise None.
+        """
         self.function: Any = None
         """The outermost command or query that runs, or that has run last."""
         self._random: tuple[Any, Random | None] = (None, None)
         self._assignments: list[Assignment] = []
-        """Of whole containers, in the outermost call."""
+        """The assignments to whole container fields during the outermost call, kept for a rollback.
+        """
         self.identity_map = IdentityMap() if binding.mutable else None
         self.machine = object.__new__(binding.cls) if machine is None else machine
         vars(self.machine)["__scope__"] = self
@@ -55,19 +64,19 @@ class Scope:
 
     @property
     def is_strict(self) -> bool:
-        """Whether warnings are errors; a replayed call has to give what it gave."""
+        """Whether warnings are errors. Never in a replay, which has to repeat its first result."""
         return self.binding.cls.__is_strict__ and not self.rows.is_replaying
 
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
-        """Set the times for the commands that follow."""
+        """Set the wall-clock time and the elapsed time for the calls that follow."""
         self.time_ms, self.elapsed_ms = time_ms, elapsed_ms
 
     def is_called_from_outside(self) -> bool:
-        """Tell whether calling a method stands for a call through a node."""
+        """Tell whether a direct call of a method must be checked like a call through a node."""
         return False
 
     def random(self) -> Random:
-        """Return the random numbers of this command."""
+        """Return the random number generator of the running command."""
         seed, source = self._random
         if source is None or seed is not self.seed:
             source = Random(repr(self.seed))  # noqa: S311 - not for secrets
@@ -83,8 +92,9 @@ class Scope:
         return held
 
     def assign(self, machine: Any, name: str, value: Any) -> None:
-        """Replace the contents of a container, which the machine has made before."""
-        if self.rows.is_replaying:  # the call has failed when it was logged
+        """Replace the contents of a container field; `machine` must already have its object."""
+        # An assignment failed in the release that logged this call, so it fails in the replay too.
+        if self.rows.is_replaying:
             kind = machine.fields[name].container.__name__
             raise AttributeError(f"{type(machine).__name__}.{name} is a {kind}: change its items")
         new = self.container(name)
@@ -143,9 +153,10 @@ class Scope:
     ) -> Any:
         """Call a method, and roll back what it changed if it raises.
 
-        `finish` converts the result of the outermost one, and may still fail it. For a query, it
-        also has to replace the containers of the state, and so the result is walked only once.
-        A caller that has the `machine` passes it, since the scope of a finished query has none.
+        `finish` converts the result of the outermost call, which still fails if `finish` raises.
+        For a query, `finish` also has to copy any container of the state in the result, so that the
+        result is walked only once. A caller that has the `machine` passes it, since the scope of a
+        finished query no longer has a machine.
         """
         rows, identity_map = self.rows, self.identity_map
         if identity_map is not None:
@@ -154,7 +165,7 @@ class Scope:
             else:
                 if read_only:
                     identity_map.prepare_query()
-                rows.settle()  # it may raise, so it comes before the inner call begins
+                rows.settle()  # `settle` may raise, so it comes before the inner call begins.
                 identity_map.begin((*args, *kwargs.values()))
             identity_map.queries += read_only
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
@@ -207,7 +218,10 @@ class Scope:
         return result
 
     def _require_nothing_lost(self, origins: Origins, before: Pinned) -> None:
-        """Fail a command that has lost the value of a newer field, or that has to run again."""
+        """Fail a command that has lost the stored value of a field that only newer code knows.
+
+        A command also fails here if it has to run again with completed arguments.
+        """
         if origins.must_rerun:
             raise NewerDataError("an argument was incomplete")
         binding, copies = self.binding, origins.copies
@@ -228,7 +242,7 @@ def _label_of(cls: MachineClass, name: str) -> Label:
 
 
 class OwnRows(dict[bytes, bytes]):
-    """The rows of a machine without a node."""
+    """The rows of an in-memory instance, which has no node and no engine."""
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range, in key order."""
@@ -259,7 +273,7 @@ class BareScope(Scope):
         self.own.write(fresh if rows is None else rows)
         if self.own[layout.SCHEMA] != fresh[layout.SCHEMA]:
             binding = Binding(type(machine), self.own)
-        for name in binding.cls.fields:  # the containers of an earlier call of `__init__`
+        for name in binding.cls.fields:  # Forget the containers from an earlier call of `__init__`.
             vars(machine).pop(name, None)
         super().__init__(binding, Overlay(self.own), machine)
 
@@ -268,7 +282,7 @@ class BareScope(Scope):
         return RUNNING.get(None) is None and not _IS_CREATING.get()
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
-        """Call a method, and commit after the outermost one."""
+        """Call a method, and commit its changes unless another method has called it."""
         result = super().run(*args, **kwargs)
         if not self.rows.has_savepoint:
             self.commit()

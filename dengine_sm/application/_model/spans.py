@@ -1,4 +1,4 @@
-"""The spans of commands, queries, timers and tasks.
+"""The tracing spans of commands, queries, timers and tasks.
 
 They follow OpenTelemetry's conventions for databases and for messaging. They never have arguments,
 results, or the text of an exception, since each of these may hold user data.
@@ -42,12 +42,12 @@ _NO_SPAN = nullcontext()
 
 
 def suffix() -> bytes:
-    """Return the trace context that follows an encoded call, if there is one."""
+    """Return the present trace context, encoded to follow a call; b"" if there is none."""
     return encode(carrier) if API in sys.modules and (carrier := tracing.current()) else b""
 
 
 def parent_in(suffix: bytes) -> Carrier:
-    """Return the trace context in what follows a call."""
+    """Return the trace context from the bytes that follow an encoded call, or an empty one."""
     try:
         item, rest = split_first(suffix)
         return tracing.carrier_in(decode_any(rest) if type(item) is list else item)
@@ -59,7 +59,8 @@ def of_call(
     call: Any, role: Literal["caller", "node", "timer"], parent: Carrier | None = None
 ) -> AbstractContextManager[None]:
     """Return the span of a command or query, under `parent` or else under the current span."""
-    api = sys.modules.get(API)  # `tracing.is_on`, inlined because every local query comes here
+    # This is `tracing.is_on`, inlined because every local query comes here.
+    api = sys.modules.get(API)
     if api is None or getattr(api, PROVIDER, api) is None or not hasattr(call, "data_name"):
         return _NO_SPAN
     kind = "timer" if role == "timer" else "query" if call.is_read_only else "command"
@@ -100,7 +101,7 @@ def _span(
             name,
             kind=trace.SpanKind[kind],
             attributes=attributes,
-            record_exception=False,  # both would record the exception's text
+            record_exception=False,  # This option and the next would record the exception's text.
             set_status_on_exception=False,
         ) as span,
     ):

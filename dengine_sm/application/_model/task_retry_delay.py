@@ -16,7 +16,10 @@ def backoff_ms(
 
 
 def checked_delays(name: str, first: object, longest: object) -> tuple[timedelta, timedelta]:
-    """Return the first and the longest pause; a default gives way to the value that is given."""
+    """Check a task's retry delays, and return the first and the longest pause.
+
+    If only one of them is given, the default of the other is adjusted so as not to contradict it.
+    """
     given: dict[str, timedelta] = {}
     for option, delay in {"retry_delay": first, "max_retry_delay": longest}.items():
         if isinstance(delay, timedelta):

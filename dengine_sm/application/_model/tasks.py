@@ -1,14 +1,19 @@
 """Tasks after commit, a transactional outbox: declaring them, and their rows.
 
-A new task is a row of one table, by its number. After a failure it moves to another, by the time of
-its next attempt. Its value is `[id, module, name, arguments by name, failed attempts, error]`.
-The times `FAILED` and `PARKED` never come, so that earlier releases leave such tasks alone, too.
+A new task is a row of the table `NEW_TASKS`, under its number. After a failure it moves to the
+table `FAILING_TASKS`, under the time of its next attempt. Its value is `[id, module, name,
+arguments by name, failed attempts, error]`. A task that has failed for good, or is quarantined, has
+the time `FAILED` or `PARKED`. These times never come, so earlier releases leave such tasks alone,
+too.
+
 Quarantined tasks share one back-off, so that many of them crash the process no more often than one.
-Its row is `[time of the next retry, retries since one has ended or a task was quarantined]`.
+The row `TASK_RETRY` has `[time of the next retry, number of retries]`. The number is reset when a
+retry ends without a crash, or another task is quarantined.
+
 Each form of a function that was scheduled has a signature: `[module, name, the other modules with a
 task of this name, shapes by parameter]`. If the arguments carry fields that the scheduling code did
-not have, the task's id ends with the first digits of the digest of these shapes. The row has no
-room for that, because earlier releases rewrite it with six items.
+not have, the task's id ends with the first digits of the digest of these shapes. The task's row has
+no room for the digest, because earlier releases rewrite that row with six items.
 """
 
 from __future__ import annotations
@@ -60,22 +65,29 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 TASK_REPORT = b"\xffT1"
-"""Begins the request of a task runner: `[node, [[key, error or null, verdict, pause]]]`.
+"""The prefix of the request in which a task runner reports the outcomes of attempts: `[node, [[key,
+error or null, verdict, pause]]]`.
 
 A verdict is `FAILED`, `PARKED`, `DEFERRED` or 0. The pause is in ms; without one, the default
-back-off applies. In a cluster a second item follows:
-`[the row TASK_DEATHS, whether the node gives up its lease]`; see `crash_loop.py`.
+back-off applies. In a cluster a second item follows: `[the row TASK_DEATHS, whether the node gives
+up its lease, the end of the lease that it replaces]`; see `crash_loop.py`.
 """
 DEFERRED = 1
-"""The attempt has met an unfinished deploy, and does not count as a failure."""
+"""The verdict on an attempt that does not count as a failure, because it has met an unfinished
+deploy or a blocked event loop.
+"""
 FAILED, PARKED = 1 << 60, 1 << 61
-"""In place of the time of the next attempt; `code_in` of the task is added to `PARKED`."""
+"""The times of the next attempt that mark a task as failed for good, or as quarantined. A
+quarantined task's `code_in` digest is added to `PARKED`.
+"""
 LEASE_MS = 5000
 EXAMPLES = 3
 """How many jobs of each state the status names."""
 _TIMEOUT = timedelta(minutes=5)
 _MOST_AT_START = 1000
-"""How many tasks a node may read to find stray trace contexts, without a slow start."""
+"""The most tasks that a starting node reads to find trace contexts without a task. With more tasks
+it skips the search, which would slow the start.
+"""
 _PAIRS = Column(Codec(list, tuple))
 
 
@@ -125,7 +137,9 @@ class Task(Generic[P, R]):
 
     @cached_property
     def _types(self) -> dict[str, Type]:
-        with named(self.name):  # not when it is defined: its types may come later
+        # The annotations are resolved on first use, because their types may be defined after the
+        # task.
+        with named(self.name):
             hints = get_type_hints(self.function, None, dict(self._names))
             return {name: type_of(hints[name], self._names) for name in self._signature.parameters}
 
@@ -150,7 +164,11 @@ class Task(Generic[P, R]):
             stored[key] = [module, self.name, others, shapes]
 
     def _decode(self, name: str, data: Any, id: str, earlier: Sequence[dict[str, Any]]) -> Any:
-        """Decode an argument; an earlier shape tells which member it is of what is now a union."""
+        """Decode a stored argument of the task.
+
+        If the parameter's type has since become a union, the shape that the argument was stored
+        with tells which member it is.
+        """
         type_ = self._types[name]
         try:
             return call_codec(type_).decode(data)
@@ -169,7 +187,8 @@ class Task(Generic[P, R]):
         shapes, merge = [one[name] for one in earlier if name in one], Merge(is_pending=True)
         for shape in shapes:
             self._types[name].merged(shape, name, merge)
-        # 0.5.0 marks no id. Its task may be one of newer code, which needs the fields that it has.
+        # Release 0.5.0 puts no digest into the id. Its task may come from newer code, and then
+        # needs the fields that it carries.
         return [one for one in shapes if not (merge.unknown and carries_fields(one))]
 
     def _bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -183,7 +202,7 @@ class Task(Generic[P, R]):
     def _encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> tuple[dict[str, Any], list[Any] | None]:
-        """Return the data of the arguments by name, and the shapes from `passed_on`."""
+        """Return the encoded arguments by name, and their shapes if they carry newer fields."""
         types = self._types
         with named(self.name):
             given = self._bind(args, kwargs)
@@ -197,7 +216,7 @@ def _digest_of(shapes: dict[str, Any]) -> bytes:
 
 
 def _mark_of(shapes: dict[str, Any]) -> str:
-    """Return how the id of a task ends whose arguments carry newer fields."""
+    """Return the ending for the id of a task whose arguments carry fields of newer code."""
     return _digest_of(shapes)[:4].hex()
 
 
@@ -211,13 +230,16 @@ def defined_tasks() -> int:
 
 
 def code_in(stored: Sequence[Any]) -> int:
-    """Return what changes when the function of a task is edited; 0 if it is not imported."""
+    """Return a digest of the code of a stored task's function; 0 if it is not imported."""
     found = Task._known.get(stored[2], {}).get(stored[1])
     return found._code if found else 0
 
 
 def is_edited(stored: Sequence[Any], code: int) -> bool:
-    """Tell whether the function of a task is known to differ from an earlier `code_in`."""
+    """Tell whether a stored task's function was edited since `code_in` returned `code`.
+
+    The result is False if either digest is unknown.
+    """
     return bool(code) and code_in(stored) not in (0, code)
 
 
@@ -231,12 +253,12 @@ def state_of(key: Any) -> str:
 def stored_call(
     stored: Sequence[Any], signatures: Sequence[list[Any]], machine: Any = None
 ) -> tuple[Task[Any, Any], Any]:
-    """Return today's function for a stored task, and its arguments by name.
+    """Return this program's function for a stored task, and the task's arguments by name.
 
     Given the class of the machine, this imports the task's module if no command has yet.
 
     Raises:
-        MissingTaskError: other code may be able to run it.
+        MissingTaskError: this program cannot run the task, but other code may be able to.
     """
     id, module, name, arguments = stored[:4]
     own = [one[2:] for one in signatures if one[:2] == [module, name]]
@@ -246,13 +268,15 @@ def stored_call(
             _import_if_present(other)
     known = Task._known.get(name, {})
     if (found := known.get(module)) is None:
-        # One that existed beside it is another task, and not this one after a move.
+        # A function of the same name that already existed beside the stored task is another task,
+        # and not this task after a move.
         moved = known.keys() - {other for others, _ in own for other in others}
         if len(moved) != 1:
             text = f"this program has no task {name}; it was in the module {module}"
             raise MissingTaskError(text)
         found = known[moved.pop()]
-    earlier, types = [shapes for _, shapes in own], found._types  # a wrong annotation is a failure
+    # The types are read outside the `try`, so a wrong annotation is a failure, not a missing task.
+    earlier, types = [shapes for _, shapes in own], found._types
     try:
         if arguments.keys() != types.keys():
             found._signature.bind(**arguments)
@@ -267,11 +291,11 @@ def _import_if_present(module: str) -> None:
             import_module(module)
     except ModuleNotFoundError as exc:
         if not f"{module}.".startswith(f"{exc.name}."):
-            raise  # it is there, and lacks something
+            raise  # The module exists, but one of its own imports is missing.
 
 
 def _imported_for(name: str, machine: Any) -> Iterator[str]:
-    """Yield the modules that are imported within the methods that use some name."""
+    """Yield the modules that a machine's methods import in their bodies, if they use `name`."""
     for member in (one for base in machine.__mro__ for one in vars(base).values()):
         function = inspect.unwrap(getattr(member, "function", member))
         if inspect.isfunction(function) and name in function.__code__.co_names:
@@ -381,7 +405,7 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
     new: Table[int, Any] = Table(rows, NEW_TASKS)  # calling `Table[int, Any]` would be slower
     new[number] = stored
     if trace := tracing.current(only_sampled=True):
-        # The context has a row of its own, because 0.3.0 expects six items in that of the task.
+        # The trace context has a row of its own, because 0.3.0 expects six items in the task's row.
         rows.update({TASK_TRACE + id.encode(): encode(trace)})
     return id
 
@@ -407,7 +431,7 @@ class PendingTask:
     failures: int
     """How many attempts have failed."""
     error: str
-    """Of the last one."""
+    """The error of the last failed attempt."""
     state: str = "pending"
     """`pending`, `failing` between attempts, `failed` for good, or `parked`."""
 
@@ -455,7 +479,7 @@ def run_tasks(machine: Any) -> None:
 
 
 def _is_longer(one: Any, other: Any) -> bool:
-    """Tell roughly whether a range has more rows than another, at the cost of the shorter."""
+    """Tell roughly whether a range has more rows than another, reading about the shorter one."""
     offset = 0
     while one.page(1, offset=offset).items:
         if not other.page(1, offset=offset).items:
@@ -465,7 +489,7 @@ def _is_longer(one: Any, other: Any) -> bool:
 
 
 class Tasks:
-    """The rows of all tasks."""
+    """Reads and changes the stored tasks, in the tables of new tasks and of failing tasks."""
 
     def __init__(self, rows: Overlay) -> None:
         self._rows = rows
@@ -473,7 +497,7 @@ class Tasks:
         self.failing = Table[tuple[int, int], list[Any]](rows, FAILING_TASKS, keys=_PAIRS)
 
     def items(self) -> Iterator[tuple[Any, list[Any]]]:
-        """Yield the key and the row of each."""
+        """Yield the key and the row of each task, the failing tasks first."""
         return chain(self.failing.items(), self.new.items())
 
     def keys_of(self, ids: Iterable[str]) -> dict[str, Any]:
@@ -483,7 +507,10 @@ class Tasks:
         return dict(islice(found, len(wanted)))
 
     def page(self, limit: int, after: str) -> tuple[list[tuple[Any, Any]], str | None]:
-        """Return some of `items`, and the cursor of the next; raise `Rejected` for a wrong one."""
+        """Return a page of tasks with their keys, and the cursor of the next page.
+
+        It raises `Rejected` if `after` is no valid cursor.
+        """
         part, _, start = after.partition(".")
         rows, cursor = list[tuple[Any, Any]](), None
         if part != "new":
@@ -495,11 +522,11 @@ class Tasks:
         return rows, cursor
 
     def retry(self, key: tuple[int, int], now_ms: int) -> None:
-        """Make a task due that has failed, or is parked."""
+        """Make a failing, failed or parked task due now."""
         self.failing[min(now_ms, key[0]), key[1]] = self.failing.pop(key)
 
     def review(self, now_ms: int) -> list[list[Any]]:
-        """Retry the parked tasks whose function was edited; return the others."""
+        """Retry the parked tasks whose function was edited; return the tasks that stay parked."""
         for key, stored in [*self.failing.range((PARKED,))]:
             if is_edited(stored, key[0] - PARKED):
                 self.retry(key, now_ms)
@@ -517,7 +544,7 @@ class Tasks:
         self._rows.update({TASK_RETRY: encode([now_ms + quarantine_ms(retries), retries])})
 
     def signatures(self) -> list[list[Any]]:
-        """Return the signatures, the oldest first."""
+        """Return the stored signatures of all functions ever scheduled, the oldest first."""
         return [*StateDict[str, list[Any]](self._rows, TASK_SIGNATURES).values()]
 
     def table_of(self, key: Any) -> Table[Any, list[Any]]:
@@ -538,28 +565,34 @@ class Tasks:
 
     def delete_stray_traces(self) -> None:
         """Delete trace contexts whose tasks have ended on a node of 0.3.0, which leaves them."""
-        if len(self.new) + len(self.failing) <= _MOST_AT_START:  # otherwise a later start does it
+        # With more tasks, the cleanup is left to a later start.
+        if len(self.new) + len(self.failing) <= _MOST_AT_START:
             rows = islice(self._rows.scan(TASK_TRACE, TASK_TRACE + b"\xff"), 10 * _MOST_AT_START)
             ids = [key.removeprefix(TASK_TRACE).decode() for key, _ in rows]
             for id in sorted(ids - self.keys_of(ids).keys()):
                 self._delete_trace(id)
 
     def runner(self) -> tuple[str, int]:
-        """Return the node of a cluster that runs tasks, and until which elapsed time."""
+        """Return the node that has the lease to run tasks, and the elapsed time when it ends."""
         node, until_ms = layout.read(self._rows, TASK_RUNNER, ["", 0])
         return node, until_ms
 
     def deaths(self) -> list[list[Any]]:
-        """Return what the runners of a cluster have noted of their tasks; see `TaskNote`."""
+        """Return how often a cluster's processes have died during each task; see `TaskNote`."""
         noted: list[list[Any]] = layout.read(self._rows, TASK_DEATHS, [])
         return noted
 
     def report(self, request: bytes, now_ms: int) -> None:
-        """Delete the tasks that have succeeded, postpone the others, and take the lease."""
+        """Apply a task runner's report of its attempts.
+
+        It deletes the tasks that have succeeded, and postpones the others. In a cluster, it also
+        takes or renews the node's lease to run tasks.
+        """
         (node, outcomes), of_runner = decode_pair(request[len(TASK_REPORT) :])
         holder, until_ms = self.runner()
         deaths, gives_up, replaces_ms = of_runner or ([], False, until_ms)
-        # A report that an outage has held up must not take a lease that its node has not seen.
+        # A report may replace only the expired lease that its node has seen. A report that an
+        # outage has delayed must not replace a later lease.
         if node and (holder == node or replaces_ms == until_ms <= now_ms):
             self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS * (not gives_up)])})
             if deaths != self.deaths():
@@ -596,7 +629,8 @@ class Tasks:
             "failed": self.failing.range((FAILED,), (PARKED,)),
             "parked": parked,
         }
-        # Counting a range reads a page for every few dozen tasks, so the largest is left out.
+        # Counting a range reads a page for every few dozen tasks, so the largest range's count is
+        # derived from the total.
         largest = "failing" if _is_longer(ranges["failing"], ranges["failed"]) else "failed"
         counts = {name: 0 if name == largest else one.count() for name, one in ranges.items()}
         states = {"pending": len(self.new)} | counts | {largest: failing - sum(counts.values())}

@@ -39,11 +39,14 @@ from dengine_sm.storage._deadlines import NEVER, Deadlines
 from dengine_sm.storage._overlay import Overlay
 
 Scheduled = tuple[int, int, bytes]
-"""1 for the wall clock and 0 for elapsed time; when it is due, in ms; and the call."""
+"""A stored timer: its clock (1 for the wall clock, 0 for elapsed time), its due time in ms, and its
+encoded call.
+"""
 
 _INDEXES = Deadlines(b"\x00e"), Deadlines(b"\x00w")
 _ZERO = 1 << 63
-"""Added to times, which may be negative."""
+"""The offset that is added to a due time in a key, so that negative times can be stored and sorted.
+"""
 _GENERATIONS, _FOLLOWERS = 64, 100_000
 _NOTHING_DUE = [[NEVER, b""], [NEVER, b""]]
 _VALUES = Column(Codec(list, tuple))
@@ -65,7 +68,11 @@ def _due_key(number: int, timer: Scheduled) -> bytes:
 
 @lru_cache(1024)
 def _signature(operation: Operation[Any, Any, Any]) -> tuple[bytes, list[Any]]:
-    """Return the types of a command's arguments, with an id that its timers hold."""
+    """Return the id and the content of a command's signature.
+
+    The signature has the version, the name, and the parameters with their types. A timer stores the
+    id.
+    """
     return _signed(operation, [one.shape() for one in operation.types])
 
 
@@ -80,13 +87,16 @@ def signature_ids(machine: MachineClass) -> list[bytes]:
 
 
 def code_of(*operations: Any) -> bytes:
-    """Return what changes when a command or task is edited; its file may have changed since."""
+    """Return a digest of the bytecode of commands or tasks, which changes when one is edited.
+
+    The source is not used, because its file may have changed since the import.
+    """
     codes = [inspect.unwrap(one.function).__code__ for one in operations if one is not None]
     return sha256(ascii([*map(_described, codes)]).encode()).digest()[:8]
 
 
 def _described(constant: Any) -> Any:
-    """Leave out lines, addresses and the order of sets."""
+    """Describe a code object or constant without line numbers, addresses or the order of sets."""
     if isinstance(constant, CodeType):
         return [constant.co_code, constant.co_names, *map(_described, constant.co_consts)]
     return sorted(map(ascii, constant)) if isinstance(constant, frozenset) else constant
@@ -94,7 +104,7 @@ def _described(constant: Any) -> Any:
 
 @attrs.frozen
 class ArgumentReader:
-    """Decodes the arguments of the timers with one signature, for today's command."""
+    """Decodes the stored arguments of timers with one signature, for the command's present code."""
 
     bind: Callable[[Sequence[Any], dict[str, Any]], Sequence[Any]]
     codecs: dict[str, Codec]
@@ -103,13 +113,17 @@ class ArgumentReader:
     def of(
         cls, machine: MachineClass, signature: list[Any], problems: list[str]
     ) -> ArgumentReader | None:
-        """Return the reader; or None, and add why the class cannot run such timers."""
+        """Return the reader for the timers with a signature.
+
+        If the class cannot run these timers, it returns None and adds the reasons to `problems`.
+        """
         version, name, arguments, shapes = signature
         operation = machine.versions.get(version, machine).operations.get(name)
         if not isinstance(operation, Command):
             problems.append(f"{name}: a timer will call it, but it is no command")
             return None
-        if not {*arguments} <= {*operation.arguments}:  # renamed: they count by position
+        # A parameter was renamed, so the arguments are matched by position.
+        if not {*arguments} <= {*operation.arguments}:
             arguments = (*operation.arguments, *arguments)[: len(arguments)]
         merge, codecs = Merge(), {}
         types = dict(zip(operation.arguments, operation.types, strict=True))
@@ -144,10 +158,11 @@ def why_not_runnable(machine: MachineClass, signature: list[Any]) -> str:
 
 
 class Backlog:
-    """The timers that one call waits for when they are due; they are finitely many.
+    """The due timers that have to run before one call; the set is finite, so the call will run.
 
-    These are the timers that exist, and those that they schedule for at once or for the past, up to
-    some generations. A step towards the present, as in catching up, is no new generation.
+    It has the timers that existed at its creation, and the timers that these schedule for now or
+    for the past, up to `_GENERATIONS` generations. A timer that is due later than the timer that
+    scheduled it but still in the past, as in catching up, counts as the same generation.
     """
 
     def __init__(self, timers: Timers) -> None:
@@ -162,9 +177,12 @@ class Backlog:
     def note_run(
         self, number: int, timer: Scheduled, count: int, time_ms: int, elapsed_ms: int
     ) -> None:
-        """Add what a timer has just scheduled, given `Timers.count` before it ran."""
+        """Add the due timers that a timer has just scheduled.
+
+        `count` is the value of `Timers.count` before that timer ran.
+        """
         timers, generation = self._timers, self._generations.get(number, 0)
-        if number in timers:  # periodic, or postponed
+        if number in timers:  # The timer was set again, because it is periodic or postponed.
             self._generations[number] = _GENERATIONS
         for new in range(count + 1, min(timers.count(), self._last + _FOLLOWERS) + 1):
             if (one := timers.get(new)) and one[1] <= (now_ms := time_ms if one[0] else elapsed_ms):
@@ -173,7 +191,7 @@ class Backlog:
 
 
 class Timers(StateDict[int, Scheduled]):
-    """Timers by number; setting and deleting one keeps the index of deadlines right."""
+    """The stored timers by number; setting or deleting one also updates the index of due times."""
 
     __slots__ = ("parked", "signatures")
 
@@ -181,11 +199,16 @@ class Timers(StateDict[int, Scheduled]):
         super().__init__(rows, TIMERS, _VALUES)
         self.signatures = StateDict[bytes, list[Any]](rows, SIGNATURES)
         self.parked = StateDict[int, bytes](rows, PARKED)
-        """Timers that hung, with `code_of` their command. They are not in the index."""
+        """The quarantined timers by number, each with the `code_of` digest of its command. They are
+        left out of the index of due times, so they do not run.
+        """
 
     @property
     def crashed(self) -> CrashedTimers:
-        """The timers that wait for an operator. They are no items, but cancelling reaches them."""
+        """The crashed timers, which wait for an operator to retry or cancel them.
+
+        They are not items of this dict, but deleting or popping their numbers cancels them.
+        """
         return CrashedTimers(self._rows)
 
     def _setting(self, key: int, value: Scheduled) -> Changes:
@@ -197,14 +220,16 @@ class Timers(StateDict[int, Scheduled]):
         return changes | {_due_key(key, value): b"", NEXT_DUE: encode(bounds)}
 
     def _deleting(self, key: int) -> Changes:
-        if self._rows.has_savepoint and key in self.periodic():  # a command runs
+        # A savepoint means that a command is deleting the timer.
+        if self._rows.has_savepoint and key in self.periodic():
             raise ValueError(f"timer {key} is periodic: remove its schedule from the code")
         changes = super()._deleting(key) | {_due_key(int(key), self[key]): None}
         return changes | self.parked._deleting(key) if key in self.parked else changes
 
     def __setitem__(self, key: int, value: Scheduled) -> None:
         super().__setitem__(key, value)
-        self._discard_crashed(key)  # a retry would run it a second time
+        # Otherwise a retry of the crashed timer would run it a second time.
+        self._discard_crashed(key)
 
     def __delitem__(self, key: int) -> None:
         try:
@@ -236,17 +261,20 @@ class Timers(StateDict[int, Scheduled]):
                 del self[number]
 
     def periodic(self) -> set[int]:
-        """Return the numbers of the timers that only an edit of their schedule ends."""
+        """Return the numbers of the periodic timers, which only an edit of their schedule ends."""
         return {one[0] for one in layout.read(self._rows, SCHEDULES, {}).values()}
 
     @staticmethod
     def in_ms(time: timedelta) -> int:
-        """Round a due time up, so that no timer runs early; a replayed call has rounded it down."""
+        """Return a due time in ms, rounded up so that no timer runs early.
+
+        In the replay of a logged call it is rounded down, as it was when the call first ran.
+        """
         whole, rest = divmod(time, MILLISECOND)
         return whole + bool(rest and not IS_REPLAYING.get())
 
     def call_of(self, operation: Operation[Any, Any, Any], args: Sequence[Any]) -> bytes:
-        """Return a call for a timer, and store the types of its arguments."""
+        """Encode a command's call for a timer, and store the types of its arguments."""
         values, shapes = passed_on(operation.types, args, operation.encode(args))
         identity, signature = _signed(operation, shapes) if shapes else _signature(operation)
         if identity not in self.signatures:
@@ -265,7 +293,11 @@ class Timers(StateDict[int, Scheduled]):
         return number
 
     def first_due(self, time_ms: int, elapsed_ms: int) -> int | None:
-        """Return the number of a timer that is due; the replay of logged calls needs this order."""
+        """Return the number of a due timer, or None.
+
+        Timers on elapsed time come before those on the wall clock, because logged calls ran them in
+        that order, and their replay has to agree.
+        """
         return next((number for _, number in self._heads(time_ms, elapsed_ms)), None)
 
     def _heads(self, time_ms: int, elapsed_ms: int) -> Iterator[tuple[int, int]]:
@@ -322,11 +354,12 @@ class Timers(StateDict[int, Scheduled]):
     def review(self, machine: MachineClass, *, is_older: bool = False) -> list[str]:
         """Resume parked timers whose command was edited; refuse a class that cannot run a timer.
 
-        Code that has run here before is not refused, since newer code has scheduled such timers.
-        Neither is code without a periodic command, whose timer ends with its schedule.
+        Code that has run on this data before is not refused, since newer code has scheduled the
+        timers that it cannot run. Code that lacks a periodic command is not refused either, since
+        that command's timer ends with its schedule.
 
         Returns:
-            Why timers wait for other code.
+            The reasons why some timers have to wait for other code.
         """
         for number, code in self.parked.items():
             if code != code_of(machine.operations.get(name_in(self[number]))):
@@ -350,7 +383,7 @@ class Timers(StateDict[int, Scheduled]):
         return sorted(problems)
 
     def not_runnable(self, machine: MachineClass) -> dict[int, tuple[str, int]]:
-        """Return the command and due time of each one-off timer that waits for other code."""
+        """Return the command and due time of each one-off timer that a class cannot run."""
         ids = {id for id, one in self.signatures.items() if not ArgumentReader.of(machine, one, [])}
         periodic = self.periodic()
         return {
@@ -360,7 +393,7 @@ class Timers(StateDict[int, Scheduled]):
         }
 
     def _has_run(self, machine: MachineClass) -> bool:
-        """Tell whether a class with these commands has started before, and remember this one."""
+        """Tell whether a class with the same commands has started before; record this start."""
         digest = sha256(b"".join(signature_ids(machine))).digest()[:8]
         earlier = layout.read(self._rows, EARLIER_COMMANDS, [])
         if digest not in earlier:

@@ -26,16 +26,17 @@ _WRONG_KIND = TypeError, AttributeError
 
 
 def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> None:
-    """Raise the error of a validator again if it refuses the call, and otherwise a warning.
+    """Handle a validator's error on an argument: raise if it refuses the call, or else warn.
 
-    Within one process, earlier releases have run a call despite any error but `_REFUSALS`.
+    For a caller in the node's own process, earlier releases ran the call despite any error that is
+    not in `_REFUSALS`.
     """
     if isinstance(error, _REFUSALS) or isinstance(error.__cause__, _REFUSALS):
         raise error
     cls = type(record)
     only_checks = attrs.has(cls) and not records.post_init_of(cls)
     if only_checks or (was_sent and not _may_be_of_own_result(record, error)):
-        # As a ValueError, it also refuses the records that contain this one.
+        # As a ValueError, the error also refuses the records that contain this record.
         raise ValueError(f"{cls.__name__}: {type(error).__name__}: {error}") from error
     frames = [*walk_tb(error.__traceback__)]
     own = [f"{one.f_code.co_filename}:{line}" for one, line in frames if _is_users(one, cls)]
@@ -52,7 +53,7 @@ def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> No
 def _may_be_of_own_result(record: object, error: Exception) -> bool:
     cls = type(record)
     if isinstance(error, (*_WRONG_KIND, LookupError)) and _is_immutable(record):
-        return True  # it still has the values that its validators have left
+        return True  # An immutable record still has the values that its validators have left.
     if _is_own_raise(cls, error):
         return False
     if not is_pydantic(cls):  # a post-init method
@@ -75,7 +76,7 @@ def _is_immutable(value: Any) -> bool:
 
 
 def _is_own_raise(cls: type, error: Exception) -> bool:
-    """Tell whether a `raise` statement of the user has raised it, and not Python or a library."""
+    """Tell whether an error comes from a `raise` in the user's code, not Python or a library."""
     last = error.__traceback__
     assert last is not None
     while last.tb_next is not None:

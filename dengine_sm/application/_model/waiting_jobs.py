@@ -6,11 +6,16 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 _CHECKS = 1000
-"""How many jobs one status looks up. If more wait, the next status goes on with the others."""
+"""How many waiting jobs one status request looks up. If more wait, the next request continues with
+the rest.
+"""
 
 
 class WaitingJobs:
-    """Remembers which of the jobs that a node has set aside were cancelled, or ran elsewhere."""
+    """Counts the tasks or timers that a node has set aside because its code cannot run them.
+
+    It remembers which of these jobs were since cancelled, or have run on another node.
+    """
 
     def __init__(self) -> None:
         self._gone: set[Any] = set()
@@ -19,11 +24,11 @@ class WaitingJobs:
     def describe(
         self, names: Mapping[Any, str], still_waits: Callable[[Any], bool], total: int
     ) -> dict[str, Any]:
-        """Return their names and count for the status; nothing if none waits.
+        """Return the names and the count of the waiting jobs for the status; {} if none waits.
 
         Args:
-            names: of the jobs that were set aside, by their keys.
-            still_waits: looks a key up in the present state.
+            names: the names of the jobs that were set aside, by their keys.
+            still_waits: tells whether the job with a key still waits in the present state.
             total: the number of all jobs of this kind.
         """
         start = self._next if self._next < len(names) else 0
