@@ -1,1 +1,1 @@
-"""From a call to a committed effect, and the state machine that applies effects."""
+"""Turns calls into committed effects, and has the state machine that applies effects."""

@@ -16,29 +16,37 @@ T = TypeVar("T")
 
 OUTCOMES = OK, REJECTED, FAILED = "ok", "rejected", "failed"
 _ANSWER, _FAILURE = b"\x82", b"\x82\xf6"
-"""How `answer_of` begins: with a pair, whose first item is null unless it is a rejection."""
+"""The first bytes of an error that `answer_of` has encoded, and of a crash in particular. Each
+error is a CBOR pair, whose first item is null unless the error is a rejection.
+"""
 
 
 class Series(NamedTuple):
-    """The calls with one kind, name and outcome."""
+    """The histogram of the durations of all calls with the same kind, name and outcome."""
 
     kind: str
     name: str
     outcome: str
     counts: list[int]
-    """For each bucket of `BOUNDS_S`, and then for longer calls."""
+    """The number of calls in each bucket of `BOUNDS_S`, and then the number of longer calls."""
     sum_s: float
 
 
 class CallMetrics:
-    """Counters for any thread. Callers add only names that the code defines, which bounds them."""
+    """Counts and times calls by kind, name and outcome; any thread may use it.
+
+    Callers add only names that the application's code defines, which bounds the number of series.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # a signal handler may run a query
         self._rows: dict[tuple[str, str, str], list[Any]] = {}
-        """The counts of the buckets, and then the sum."""
+        """For each kind, name and outcome: the counts of the buckets, and then the total seconds.
+        """
         self.on_new_series: Callable[[], object] | None = None
-        """Called in the counting thread; after a reset, every series is new."""
+        """A callback for the first call of a series, which runs in the thread that counts the call.
+        After a reset, every series is new again.
+        """
 
     def add(self, kind: str, name: str, outcome: str, duration_s: float) -> None:
         """Count one call."""
@@ -53,11 +61,16 @@ class CallMetrics:
         return self._rows.setdefault(key, [0] * (len(BOUNDS_S) + 2))
 
     def add_answer(self, kind: str, name: str, answer: tuple[bool, Any], began_s: float) -> None:
-        """Count a call by its answer, unless the caller will send it again."""
+        """Count a call under the outcome that its answer shows.
+
+        An answer after which the caller sends the call again, such as `DeployPending`, is not
+        counted.
+        """
         succeeded, value = answer
         if succeeded:
             self.add(kind, name, OK, perf_counter() - began_s)
-        elif value.startswith(_ANSWER) and not is_deploy_pending(value):  # nor a session's refusal
+        # The refusal of a session has another form, and is not counted either.
+        elif value.startswith(_ANSWER) and not is_deploy_pending(value):
             outcome = FAILED if value.startswith(_FAILURE) else REJECTED
             self.add(kind, name, outcome, perf_counter() - began_s)
 
@@ -71,14 +84,14 @@ class CallMetrics:
             self.add("query", name, outcome, perf_counter() - began_s)
             raise
         duration_s = perf_counter() - began_s
-        with self._lock:  # `add`, inlined because every local query comes here
+        with self._lock:  # This is `add`, inlined because every local query comes here.
             row = self._rows.get(key := ("query", name, OK)) or self._new_row(key)
             row[bisect_left(BOUNDS_S, duration_s)] += 1
             row[-1] += duration_s
         return result
 
     def series(self, *, resets: bool = False) -> list[Series]:
-        """Return what was counted."""
+        """Return the counts of each series; with `resets`, also begin again from zero."""
         with self._lock:
             rows = self._rows.copy()
             if resets:
@@ -86,7 +99,7 @@ class CallMetrics:
             return [Series(*key, row[:-1], row[-1]) for key, row in rows.items()]
 
     def merge(self, others: Iterable[Series]) -> None:
-        """Add what was counted elsewhere."""
+        """Add the counts of some series, such as those that another process has reported."""
         with self._lock:
             for kind, name, outcome, counts, sum_s in others:
                 row = self._new_row((kind, name, outcome))

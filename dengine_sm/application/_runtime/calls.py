@@ -33,9 +33,11 @@ from dengine_sm.application._types.scalars import SCALARS, Codec
 from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec
 
 ORDER = b"\xffJ1"
-"""Begins an operator's request, `[kind, action, ids]`, from a server; see `_tasks/admin.py`."""
+"""The prefix of an operator's request about tasks or timers, `[kind, action, ids]`, which only the
+server may make; see `_tasks/admin.py`.
+"""
 ERASE = b"\xffX1"
-"""Begins a step of a purge, which no client may send either; see `purge.py`."""
+"""The prefix of the request for one step of a purge, which no client may send; see `purge.py`."""
 
 
 @attrs.define(eq=False)
@@ -45,31 +47,40 @@ class Call:
     version: int
     name: str
     values: list[Any]
-    """The arguments as CBOR's data. Each evaluation decodes its own, since it may change them."""
+    """The arguments as plain CBOR data. Each evaluation decodes its own objects from them, since
+    the command may change these objects.
+    """
     data_name: str | None
-    """None for a call of release 6286cdb."""
+    """The `data_name` of the caller's class; None for a call of release 6286cdb, which sent none.
+    """
     args: Sequence[Any] | None = None
-    """The arguments themselves, if they are immutable."""
+    """The arguments as Python objects, if they are immutable and so can serve every evaluation."""
     once: Sequence[int] = ()
-    """Session and sequence."""
+    """The session id and the sequence number of a call that must run only once; otherwise empty."""
     is_local: bool = False
-    """The caller is in this process, and gets a value instead of an encoded answer."""
+    """Whether the caller is in this process, and so gets a value instead of an encoded answer."""
     key: str = ""
     """The caller's idempotency key."""
     context: Context | None = None
     """The caller's `decimal` context, unless it is the default one."""
     spare: Sequence[Any] | None = None
-    """The arguments as they were decoded to be checked, until an evaluation takes them."""
+    """The arguments that were decoded to check the call. The first evaluation takes them, which
+    saves decoding them again.
+    """
     trace: Carrier | None = None
     """The caller's trace context. It is not among the `fields`, so it is not logged."""
     began_s: float = 0.0
-    """When the node received the call. Parsing reads no clock, because the kit watches for that."""
+    """When the node received the call. The evaluator sets it, because `parse` may read no clock:
+    the conformance kit watches for such reads.
+    """
     put_back: PutBack | None = None
-    """The arguments with the newer fields of records of the past; `values` lacks these."""
+    """The arguments in full, if they hold records that were read from an earlier state and have
+    fields that the caller's classes lack. `values` is without these fields.
+    """
 
     @property
     def codec_of(self) -> Callable[[Type], Codec]:
-        """How its arguments and its answer are encoded."""
+        """The function that gives a type's codec for the arguments and the answer of this call."""
         return adapter(EarlierCodecs) if self.data_name is None else call_codec
 
     def decode(self, caller: Operation[Any, Any, Any]) -> Sequence[Any]:
@@ -81,7 +92,7 @@ class Call:
         return caller.decode(self.values, self.codec_of)
 
     def fields(self) -> list[Any]:
-        """Return the array that encodes it."""
+        """Return the call as the CBOR array that is sent and logged."""
         if self.data_name is None:
             return [self.version, self.name, self.values, *self.once]
         return [
@@ -94,7 +105,7 @@ class Call:
 
 
 def decoded(data: bytes) -> Any:
-    """Return the CBOR item of a command; None if it is none."""
+    """Return the first CBOR item of a command; None if the command is empty or not CBOR."""
     return _split(data)[0]
 
 
@@ -106,7 +117,7 @@ def _split(data: bytes) -> tuple[Any, bytes]:
 
 
 def call_in(item: Any) -> Call | None:
-    """Return the call that a decoded command is, if it is one."""
+    """Return a decoded command as a `Call`; None if it does not have the form of a call."""
     if (is_named := names_machine(item)) is None:
         return None
     if is_named and len(item) == 5:
@@ -115,7 +126,10 @@ def call_in(item: Any) -> Call | None:
 
 
 def _call_for(machine: MachineClass, item: Any) -> Call | None:
-    """Return the call that a decoded command is; that of a part becomes the machine's own."""
+    """Return a decoded command as a `Call`, or None if it is no call.
+
+    A call of a `Part`'s method gets the version and data name of the machine that has the part.
+    """
     call = call_in(item)
     if call is not None and (own := of_part(machine, call)):
         call.version, call.data_name = own.version, own.data_name
@@ -159,7 +173,7 @@ def arguments_of(newest: MachineClass, call: Call) -> Sequence[Any]:
 
 
 def parse(newest: MachineClass, data: bytes) -> Call | bytes:
-    """Return a client's command for the evaluation.
+    """Check a client's command; return it as a `Call`, or unchanged if it is no call.
 
     Raises:
         TypeError: it is one of the nodes' own entries, or a call that does not fit the class.
@@ -179,13 +193,16 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
         if call.version <= newest.version or call.data_name not in (None, newest.data_name):
             call.put_back = PutBack.of(call.values, suffix) if suffix else None
             call.spare = arguments_of(newest, call)
-            if call.put_back:  # the history cannot know whether a newer field is a secret
+            # The newer fields are not logged, because the history cannot know whether they are
+            # secrets.
+            if call.put_back:
                 caller = caller_of(newest, call.version, call.name)
                 call.values = caller.encode(call.spare[: len(call.values)])
             call.context = decimals.context_in(suffix)
             call.trace = spans.parent_in(suffix) if suffix else None
         else:
-            call.values = []  # not checked, so not logged; it is rejected
+            # The call will be rejected. Its arguments were not checked, so they are not logged.
+            call.values = []
     except TypeError as exc:
         raise TypeError(f"{exc}; nothing was proposed") from exc
     return call

@@ -1,4 +1,7 @@
-"""Commits evaluations through a node's log: conflicts, timers and large effects."""
+"""Evaluates batches of requests, and commits their effects through a node's log.
+
+This is where conflicts between nodes, due timers and effects of several entries are handled.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ from dengine_sm.errors import (
 
 _MAINTENANCE_S = 0.005
 _MOST_PASSES = 3
-"""How often in one commit a node waits for another to run a timer."""
+"""How often a node waits, during one commit, for another node to run a due timer."""
 _THREAD = "dengine-sm-evaluate"
 _TIMER_IS_DUE = (
     "a timer is due, and has to run before any command, but no service has run it; start the "
@@ -61,14 +64,20 @@ logger = logging.getLogger("dengine_sm.application")
 
 
 class _SupportsPresent(Protocol):
-    """An `EvaluationContext` that also tells the wall-clock time, which may be before the log's."""
+    """An `EvaluationContext` that also tells the wall-clock time, even if the log is ahead."""
 
     def present(self) -> tuple[int, int]:
-        """Return what `stamp` does, but with the time that the wall clock shows."""
+        """Return the wall-clock time and the elapsed time, in ms.
+
+        Unlike the time from `stamp`, this wall-clock time may be before the time of the log.
+        """
 
 
 class _SupportsVisit(Protocol):
-    """An `EvaluationContext` whose node may be a tool's, which only commits its requests."""
+    """An `EvaluationContext` that tells whether its node is the temporary node of a tool.
+
+    A temporary node only commits its own requests. It runs no timers, and deploys nothing.
+    """
 
     is_visitor: bool
 
@@ -114,10 +123,12 @@ class Evaluator:
         self._worker = Worker(_THREAD)
         self._lease = WriteLease(context, self._append)
         self._attempts = Attempts()
-        """Those of the batch that is being evaluated or appended."""
+        """The timings of the evaluations of the batch that is being evaluated or appended."""
         self._passed: set[int] = set()
         self._passing = 0
-        """So many of the first requests have waited for a chain of timers, and pass `_passed`."""
+        """How many of the first requests have already waited for a chain of timers that schedule
+        each other. These requests do not wait for the due timers in `_passed`.
+        """
         self._note = TimerNote(
             context.directory / "TIMER", code_of(*self._state().newest.operations.values())
         )
@@ -128,7 +139,7 @@ class Evaluator:
         return state
 
     async def start(self) -> int:
-        """Switch the log to effects, and offer this program's schema.
+        """Make the log hold effects instead of calls, and offer this program's schema.
 
         Raises:
             SchemaError, ConversionFailed: the class does not fit the state.
@@ -143,17 +154,19 @@ class Evaluator:
         return progress.switched_at if progress.has_old_entries else 0
 
     def _forget_hung_timer(self) -> None:
-        # Only once `_begin` is committed: after a crash before that, the timer would hang again.
+        # A hung timer is forgotten only after `_begin` has parked it in the log. If it were
+        # forgotten earlier, a crash in between would let the timer hang again.
         if self._note.hung and self._deployer.is_service:
             self._note.forget()
 
     def open_tasks(self, commit: Callable[[Any], Awaitable[object]]) -> TaskRunner:
-        """Return what runs the tasks that commands have stored."""
+        """Return the runner of the tasks that commands have stored."""
         return TaskRunner(self._context, commit)
 
     def _begin(self, evaluation: Evaluation) -> None:
         timers, binding = evaluation.scope.timers, evaluation.scope.binding
-        if not (binding.changes or binding.unknown):  # an earlier release may have done them
+        # An earlier release may have carried out the drops of this class without noting them.
+        if not (binding.changes or binding.unknown):
             schema.note_drops(evaluation.rows, binding.newest, binding.cls)
         if timers.review(evaluation.newest, is_older=bool(binding.unknown)):
             self._state().waiting_timers = timers.not_runnable(evaluation.newest)
@@ -174,7 +187,7 @@ class Evaluator:
         return request
 
     def why_outdated(self) -> str | None:
-        """Tell the node's readiness check why newer code has replaced this one, if it has."""
+        """Return why newer code has made this code outdated, or None; for the readiness check."""
         return self._state().why_outdated()
 
     def idle_s(self) -> float:
@@ -183,19 +196,21 @@ class Evaluator:
 
     def _has_maintenance(self) -> bool:
         if self._node and self._lease.is_queued:
-            return True  # the turn is released, unless the next calls come first
+            # The node has to release its turn with the write lease, unless calls come first and use
+            # it.
+            return True
         converts = not self._evaluation.conversion_error
         return self._deployer.is_service and self._state().has_maintenance(converts=converts)
 
     async def withdraw(self) -> None:
-        """Tell the other nodes that this one stops; no commit may be under way or follow."""
+        """Tell the other nodes that this node stops; no commit may be under way or follow."""
         if not self._is_visitor:
             # The thread of a commit that was cancelled may still use the old evaluation.
             self._evaluation = self._state().new_evaluation()
             await self._deployer.withdraw()
 
     def close(self) -> None:
-        """Release the note of timers, and abandon the check of a deploy."""
+        """Close the file that names the running timer, and abandon the check of a deploy."""
         self._deployer.close()
         self._worker.close(wait=False)
         self._note.close()
@@ -203,12 +218,14 @@ class Evaluator:
     async def commit(self, requests: Sequence[Call | bytes]) -> Sequence[Any]:
         """Evaluate the first requests and commit their effect; return an outcome for each.
 
-        A node that has to wait for its turn returns none, so that the turn carries all calls that
-        have come by then.
+        A node that has to wait for the write lease returns no outcomes. It is then called again, so
+        that its turn carries all calls that have arrived during the wait.
         """
         if self._is_visitor and not self._state().progress.base:
             raise NotRunningError(_NOT_DEPLOYED)
-        if self._passing:  # later requests give the chain its next generations
+        # Later requests stay out of this batch, because they have to wait for the next timers of
+        # the chain.
+        if self._passing:
             requests = requests[: self._passing]
         left = 0
         try:
@@ -245,8 +262,8 @@ class Evaluator:
             if (ready := await self._evaluate_batch(batch, has_lease)) is None:
                 continue
             (effect, answers), requests = ready, batch.requests
-            # Requests that changed nothing append an effect all the same: its base shows that
-            # they read the newest state.
+            # Requests that changed nothing append an effect all the same. The effect is accepted
+            # only if they have read the newest state.
             if not (requests or effect.rows or (self._node and has_lease and batch.maintenance)):
                 if self._node:
                     await self._lease.release()
@@ -338,7 +355,10 @@ class Evaluator:
         return None
 
     async def _append_answered(self, effect: Effect, first: Call | bytes) -> ApplyResult:
-        """Append the effect of some requests; a busy node of a cluster also queues again."""
+        """Append the effect of some requests.
+
+        A busy node of a cluster queues for its next turn with the write lease in the same append.
+        """
         if not self._node or self._is_visitor or isinstance(first, bytes):
             return await self._append_evaluated(effect)
         queues = self._lease.wants_next_turn(effect, first.began_s)
@@ -347,7 +367,10 @@ class Evaluator:
         return result
 
     async def _append_evaluated(self, effect: Effect, *, queues: bool = False) -> ApplyResult:
-        """Append the last evaluation's effect; log its failed timers unless they will run again."""
+        """Append the effect of the last evaluation, and log the timers that have failed in it.
+
+        If the effect loses a conflict, nothing is logged, because those timers will run again.
+        """
         timers = self._evaluation.timers
         try:
             result = await self._append_effect(effect, queues=queues)
@@ -368,9 +391,11 @@ class Evaluator:
         succeeded, value = answer
         operations = self._evaluation.newest.operations
         if not isinstance(request, bytes) and request.name in operations:
-            # Counted here, because a command that loses a conflict is evaluated again.
+            # A command is counted after its commit, because it is evaluated again if it loses a
+            # conflict.
             self._evaluated.metrics.add_answer("command", request.name, answer, request.began_s)
-            # A caller may swallow the error, as some web servers do. A tool prints it itself.
+            # The node logs a crash, because a caller may swallow the error, as some web servers do.
+            # A tool with a temporary node prints the error itself.
             if type(value) is _CrashAnswer and not self._is_visitor:
                 self._failures.add(value.cause(), "the command %s has crashed", request.name)
         if isinstance(request, bytes) or not request.is_local:
@@ -378,7 +403,11 @@ class Evaluator:
         return value if succeeded else operations[request.name].error_in(value)
 
     def _failure(self, index: int, request: Call | bytes, error: CommitLogError) -> Any:
-        """Return an error as the command's own, since a client would retry the error of a log."""
+        """Return the outcome of a command that is too slow to commit.
+
+        A remote client gets the error as a failure of the command itself, because the client would
+        retry after an error of the log.
+        """
         operations = self._evaluation.newest.operations
         if isinstance(request, bytes) or request.is_local or request.name not in operations:
             return error
@@ -400,7 +429,8 @@ class Evaluator:
         evaluation.is_visitor = not self._deployer.is_service
         evaluation.decimal_context = self._decimal_context
         evaluation.check_code = self._deployer.role.check_command
-        # Only one node at a time runs timers, so that one that hangs stops no other.
+        # Only the holder of the write lease runs timers, so that a timer that hangs stops no other
+        # node.
         evaluation.timers.is_measured, evaluation.timers.passed_before = True, self._passed
         evaluation.timers.may_run = has_lease and not evaluation.is_visitor
         evaluation.timers.note = self._note.write
@@ -408,17 +438,19 @@ class Evaluator:
             return state.evaluate(evaluation, requests, self._present(), maintenance)
         self._attempts.begin()
         self._note.slowest = 0.0, 0
-        # The base is read from the same view as the rows, so an effect that is applied meanwhile
-        # makes this one lose, and is never seen in part.
+        # The effect's base is read from the same view as the rows. So another node's effect that is
+        # applied meanwhile is never seen in part, and makes this effect lose.
         with state.pinned() as rows:
             stamp = self._present()
-            if not self._worker.is_idle:  # it was left behind, and may never return
+            # The thread still runs an abandoned evaluation, which may never return.
+            if not self._worker.is_idle:
                 self._worker.close(wait=False)
                 self._worker = Worker(_THREAD)
             running = self._worker.run(
                 lambda: state.evaluate(evaluation, requests, stamp, maintenance, rows)
             )
-            # A callback, because a renewal may still wait for the log when the evaluation ends.
+            # A callback notes the end, because a renewal may still wait for the log when the
+            # evaluation ends.
             running.add_done_callback(self._attempts.end)
             try:
                 if not await self._renew_lease(running, has_lease):
@@ -429,7 +461,7 @@ class Evaluator:
         evaluation.timers.note = lambda number: None
         self._evaluation = state.new_evaluation()
         self._note.forget()
-        return Effect(b"", b"", {}, b""), []  # nothing is answered, so it is evaluated again
+        return Effect(b"", b"", {}, b""), []  # Without answers, the batch is evaluated again.
 
     async def _renew_lease(self, running: asyncio.Future[Any], has_lease: bool) -> bool:
         """Renew the write lease during an evaluation; return whether a timer was quarantined."""
@@ -438,14 +470,16 @@ class Evaluator:
             if (await asyncio.wait([running], timeout=write_lease.RENEW_S))[0]:
                 return False
             if not has_lease:
-                self._attempts.note_renewal()  # it could have renewed, so it needs no reservation
+                # The node could have renewed a lease now, so it needs no reservation.
+                self._attempts.note_renewal()
                 continue
-            if number != (number := self._note.running):  # each timer has the whole time
+            # Each timer may run for the whole of `LONGEST_S`.
+            if number != (number := self._note.running):
                 end_s = time.monotonic() + write_lease.LONGEST_S
             await self._lease.renew()
             self._attempts.note_renewal()
-        # A thread cannot be killed. Quarantine its timer through the log, or each next holder of
-        # the lease would hang in it too.
+        # A thread cannot be killed. Its timer is quarantined through the log, or else each next
+        # holder of the lease would hang in the same timer.
         with suppress(DEngineError):
             while has_lease and number and not running.done():
                 if await self._try_maintenance(lambda new: new.timers.park(number)):
@@ -470,7 +504,10 @@ class Evaluator:
             _report_parked(number, name)
 
     async def _try_maintenance(self, maintenance: Maintenance) -> bool:
-        """Commit brief maintenance on a new evaluation, as a thread may still use the old one."""
+        """Try once to commit brief maintenance; return False if its effect loses a conflict.
+
+        It uses a new `Evaluation`, because a thread may still be running on the old one.
+        """
         await self._lease.acquire(True)
         state = self._state()
         evaluation = state.new_evaluation()
@@ -487,9 +524,14 @@ class Evaluator:
             return await self._context.append(entry)
 
     async def _append_effect(self, effect: Effect, *, queues: bool = False) -> ApplyResult:
-        """Append an effect. If the outcome is unknown, it is not evaluated again: it may land."""
+        """Append an effect, in several entries if it is large.
+
+        After an unknown outcome, the caller must not evaluate the requests again, because this
+        effect may still commit.
+        """
         *parts, last = effect.entries(self._node, self._context.max_entry_bytes)
-        for part in parts:  # they commit nothing, so only the last one's outcome can be unknown
+        # The early parts commit no command, so only the last entry can have an unknown outcome.
+        for part in parts:
             if not (result := await self._append(part)).succeeded:
                 return result
             self._attempts.note_renewal()
@@ -504,7 +546,10 @@ class Evaluator:
 
 @contextmanager
 def _without_commands() -> Iterator[None]:
-    """Report an unknown outcome as a failure: the entries of the block have no client's command."""
+    """Turn an unknown outcome of an append into a plain failure.
+
+    This is for a block whose entries hold no client's command, so no command can have committed.
+    """
     try:
         yield
     except ProposalOutcomeUnknown as exc:

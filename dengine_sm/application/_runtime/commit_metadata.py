@@ -1,4 +1,4 @@
-"""What an effect tells the history about its commands. Applying ignores it.
+"""The notes of an effect, which tell the history about its commands. Applying ignores them.
 
 The notes are two CBOR items; 0.2.0 writes and reads only the first:
 
@@ -34,11 +34,14 @@ from dengine_sm.storage._overlay import Overlay
 SIGNATURE = b"\x01call "
 
 Run: TypeAlias = tuple[tuple[int, ...], bytes, Iterable[bytes] | str]
-"""The seed, which has the number of the request; a timer's call; the keys written, or the error."""
+"""The record of one run of a command or timer. It has the random seed, whose second item is the
+request's position in the batch; the encoded call of a timer, or b""; and the keys of the rows
+written, or the name of the exception's class.
+"""
 
 
 class Notes:
-    """Writes the notes of the effects on one state."""
+    """Stores the rows that the history needs to show calls: signatures and secret places."""
 
     def __init__(self, newest: MachineClass) -> None:
         self._newest = newest
@@ -48,9 +51,10 @@ class Notes:
         self._marks, self._checks_marks = encode(marks) if marks else None, True
 
     def mark_secrets(self, rows: Overlay, requests: Sequence[Call | bytes]) -> None:
-        """Store the places that this program marks as secret."""
-        # Code with marks checks in each commit, since other code may have replaced them. Code
-        # without any removes them once, and then leaves those of newer processes alone.
+        """Store the names of the fields and parameters that this program marks with `Secret`."""
+        # Code that has secrets checks the row in each commit, since other code may have replaced
+        # it. Code without secrets removes the row once, and then leaves alone what newer processes
+        # store there.
         if self._checks_marks:
             if rows.get(SECRETS) == self._marks:
                 self._checks_marks = self._marks is not None
@@ -71,7 +75,8 @@ class Notes:
             return b""
         id, signature = _signature(operation)
         if rows.get(SIGNATURE + id) is None:
-            rows.update({SIGNATURE + id: encode(signature)})  # not remembered: the effect may lose
+            # The id is not cached yet, because this effect may lose a conflict.
+            rows.update({SIGNATURE + id: encode(signature)})
         else:
             self._stored[version, name] = id
         return id
@@ -96,7 +101,7 @@ def marks_in(*types: Type) -> set[str]:
 def outcomes_of(
     answers: Sequence[tuple[bool, Any]], runs: Sequence[Run], changes: Mapping[bytes, Any]
 ) -> tuple[list[Any], list[Any]]:
-    """Return the outcomes of the requests, and the timers that ran."""
+    """Return the outcome of each request and of each timer that ran, for an effect's notes."""
     outcomes: list[Any] = [None if succeeded else False for succeeded, _ in answers]
     timers, number_of = [], None
     if len(runs) > 1 or CONVERTING in changes:

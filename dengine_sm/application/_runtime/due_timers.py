@@ -31,11 +31,16 @@ logger = logging.getLogger("dengine_sm.application")
 
 
 class SharedBacklog(Backlog):
-    """A backlog without the timers at which an earlier request has stopped waiting."""
+    """The due timers that the requests of a batch wait for.
+
+    It leaves out the timers in `passed`, for which an earlier request has already stopped waiting.
+    """
 
     passed: set[int]
     chain_end = 0
-    """`Timers.count` at the end of the last batch, if a timer has scheduled another for now."""
+    """The value of `Timers.count` at the end of the last batch, if a timer has scheduled another
+    timer that is due at once; otherwise 0.
+    """
 
     def __contains__(self, number: int) -> bool:
         return number not in self.passed and super().__contains__(number)
@@ -47,38 +52,58 @@ class DueTimers:
     def __init__(self, evaluation: Evaluation) -> None:
         self._evaluation = evaluation
         self.note: Callable[[int], None] = lambda number: None
-        """Gets the number of a timer before it runs, and 0 after."""
+        """A callback that gets the number of a timer before the timer runs, and 0 after it."""
         self.is_measured = False
-        """Only a node times its timers: the kit's replay watches for reads of the clock."""
+        """Whether to measure how long each timer takes. Only a node does, because the conformance
+        kit's replay watches for reads of the clock.
+        """
         self.may_run = True
         self.backlog: SharedBacklog | None = None
-        """Set if the batch has ended while a request waits for these timers."""
+        """The due timers that a request still waits for, if the batch became full before they ran.
+        """
         self.resumed: SharedBacklog | None = None
-        """For the next batch: the `backlog` of the one before, if that was committed."""
+        """The `backlog` of the previous batch, if that batch was committed; the next batch
+        continues with these timers.
+        """
         self.passed: set[int] = set()
-        """The due timers that continue a chain beyond its limit; the batch's requests pass them.
+        """The due timers that the batch's requests do not wait for, because they continue a chain
+        of timers that schedule each other beyond its limit.
 
-        Otherwise each request would add the same wait to all requests after it.
+        Without this set, each request would wait for a further stretch of the chain, and delay all
+        requests after it.
         """
         self.passed_before: set[int] = set()
-        """For the next batch: `passed` of the batches that its requests have waited for."""
+        """The initial value of `passed` for the next batch: the timers that its requests have
+        stopped waiting for in earlier batches.
+        """
         self.readers: dict[bytes, ArgumentReader | None] = {}
-        """By signature, for the present schema."""
+        """The cached decoder of timers' arguments for each signature id, under the present schema;
+        None if this code cannot run such timers.
+        """
         self.without_due: bytes | None = None
-        """The row `NEXT_DUE` as it was when no timer was due, at the present time."""
+        """The row `NEXT_DUE` as it was when this batch last found no due timer. While the row is
+        unchanged, the next request need not look for timers.
+        """
         self.postponed: set[bytes] = set()
         """The signatures of the timers that this batch could not run."""
         self.waiting: dict[int, tuple[str, int]] = {}
-        """Their commands and new due times, by number. They count once the batch is committed."""
+        """The command and the new due time of each timer that this batch has postponed, by timer
+        number. The node adopts them once the batch is committed.
+        """
         self.failures: list[tuple[str, int, Exception]] = []
-        """Command, number and error of the timers that have failed in this batch."""
+        """The command, number and error of each timer that has failed in this batch."""
         self.metrics: CallMetrics | None = None
-        """The timers that this batch has run, if any. They count once the batch is committed."""
+        """The metrics of the timers that this batch has run, if any. They are added to the node's
+        metrics once the batch is committed.
+        """
         self._warned: set[str] = set()
         self._log = FailureLog()
 
     def run_due(self, *seed: int, is_full: Callable[[], bool] = lambda: False) -> bool:
-        """Run the timers that are due; return False if this node may not, or the batch is full."""
+        """Run the timers that are due; return whether the next request may run.
+
+        It may not if a timer is due that this node may not run, or if the batch is full.
+        """
         evaluation = self._evaluation
         timers, times = evaluation.scope.timers, (evaluation.time_ms, evaluation.elapsed_ms)
         if timers.first_due(*times) is None:
@@ -103,7 +128,8 @@ class DueTimers:
                         self.run(number, timer, (*seed, number))
                 finally:
                     self.note(0)
-            if schedule and number not in timers:  # otherwise it is quarantined or postponed
+            # A timer that is still stored was quarantined or postponed.
+            if schedule and number not in timers:
                 periodic.set_next(timers, number, timer[2], schedule, evaluation.time_ms)
             backlog.note_run(number, timer, count, *times)
             for new in self._due_after(count):
@@ -114,14 +140,17 @@ class DueTimers:
         return True
 
     def _due_after(self, count: int) -> list[int]:
-        """Return the due timers that were scheduled since `Timers.count` had a value."""
+        """Return the due timers that were scheduled after `Timers.count` returned `count`."""
         evaluation = self._evaluation
         timers, times = evaluation.scope.timers, (evaluation.elapsed_ms, evaluation.time_ms)
         numbers = range(count + 1, timers.count() + 1)
         return [new for new in numbers if (one := timers.get(new)) and one[1] <= times[one[0]]]
 
     def run(self, number: int, timer: Scheduled, seed: tuple[int, ...]) -> None:
-        """Run a timer that was deleted; if its command crashes, it is kept for operators."""
+        """Run a due timer that the caller has removed from the pending timers.
+
+        If its command crashes, the failure is recorded for operators.
+        """
         evaluation = self._evaluation
         _, name, values, signature = decode_prefix(timer[2])
         cls, timers = evaluation.scope.binding.cls, evaluation.scope.timers
@@ -136,7 +165,8 @@ class DueTimers:
             if isinstance(error, _NEEDS_OTHER_CODE):
                 raise error
             evaluation.check_failure(error, operation)
-            if isinstance(error, KeyboardInterrupt):  # it hung, or Ctrl-C happened to meet it
+            # The timer hung, or Ctrl-C happened to interrupt it.
+            if isinstance(error, KeyboardInterrupt):
                 timers[number] = timer
                 self.park(number)
 
@@ -150,7 +180,8 @@ class DueTimers:
         except _NEEDS_OTHER_CODE as exc:
             binding = evaluation.scope.binding
             if isinstance(exc, NewerDataError) and not (binding.unknown or binding.lacks_fields):
-                timers[number] = timer  # only its arguments are older, so no deploy would help
+                # Only the timer's arguments come from older code, so no deploy would help.
+                timers[number] = timer
                 self.park(number)
                 logger.error(_QUARANTINED, number, name, exc)
             else:
@@ -171,7 +202,7 @@ class DueTimers:
             failed_timers.dismiss(evaluation.rows, number)
 
     def log_failures(self) -> None:
-        """Log the failures of a batch once it is committed; until then it may be run again."""
+        """Log the failed timers of a batch, after its commit; until then, they may run again."""
         failures, self.failures = self.failures, []
         for name, number, error in failures:
             if isinstance(error, CommandFailed):
@@ -189,7 +220,8 @@ class DueTimers:
             self._warned.add(name)
             logger.warning("the scheduled command %s waits for a deploy: %s", name, reason)
         timers = self._evaluation.scope.timers
-        pause_ms = min(_RETRY_MS + 5 * len(timers), _LONGEST_RETRY_MS)  # many may be waiting
+        # The pause grows with the number of timers, since many of them may be waiting for a deploy.
+        pause_ms = min(_RETRY_MS + 5 * len(timers), _LONGEST_RETRY_MS)
         due_ms = self._evaluation.elapsed_ms + pause_ms
         timers[number], self.waiting[number] = (0, due_ms, timer[2]), (name, due_ms)
 

@@ -6,19 +6,23 @@ An entry is `MAGIC` and a CBOR array:
     [WAIT, node]                                      the node queues for a turn, or renews its own
     [END, turn]                                       a waiter ends the turn of a silent holder
 
+A turn is the time during which one node holds the write lease; see `write_lease.py`.
+
 An effect is accepted if its base is the id of the effect that was accepted last, and it is no other
 node's turn. A node that loses is queued. The parts together are `[rows, notes]`; applying ignores
 the notes, which say what was called.
 
-Effects count after the switch, which ends the calls of format 1. The first effect holds the whole
-state, so that replicas agree whatever replaying those calls gave each of them.
+Effects are applied only after the switch, the entry that ends the logged calls of format 1. The
+first effect holds the whole state, so that replicas agree whatever replaying those calls gave each
+of them.
 
 The base alone makes commands serializable: an accepted effect has read the state that it changes.
 Turns only add fairness, since a slow command would lose to faster ones for ever. So a turn that is
 ended too early costs an evaluation, and clocks need not agree.
 
-A reservation is the first part of an effect that never gets another; its id names a node and a
-time. So every release applies it alike: it renews the turn, and the next effect discards it.
+A reservation asks the other nodes to wait longer for a renewal. It is encoded as the first part of
+an effect that never gets another part; its id names a node and a time. So every release applies it
+alike: it renews the turn, and the next effect discards it.
 
 A log that 0.5.0 has written may have recorded excerpts of the state. Each is two entries: a random
 key after the bytes FF 4B 31, and the encrypted rows after FF 58 31. No other release writes or
@@ -44,14 +48,17 @@ from dengine_sm.storage._overlay import Patched
 from dengine_sm.storage._rows import STATE, Rows
 
 MAGIC = b"\xffE2"
-"""No CBOR item begins like this, so no command does."""
+"""The prefix of a node's own log entries. No CBOR item begins like this, so no command does."""
 _EFFECT, _WAIT, _END = range(3)
 _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str], _END: [int, int]}
 _OVERHEAD_BYTES, _FIRST_PART_BYTES = 100, 4096
 _RESERVATION = b"reserved silence "
-"""Longer than the id of an effect."""
+"""The prefix of a reservation's id. It is longer than an effect's id, so the two never clash."""
 _SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
-"""Release 6286cdb takes it for a command that its class lacks, and halts with this text."""
+"""The command name in the entry that switches a log from calls to effects.
+
+Release 6286cdb takes it for a command that its class lacks, and halts with this text.
+"""
 
 OwnEntry: TypeAlias = tuple[bytes, list[Any]]
 """An entry that this node has encoded, and its fields."""
@@ -60,33 +67,38 @@ NO_ENTRY: OwnEntry = b"", []
 
 @attrs.define
 class Progress:
-    """The row `STATE`, which has the bookkeeping of applying."""
+    """The row `STATE`: how far the log is applied, and who holds or awaits the write lease."""
 
     term: int = 0
     index: int = 0
     time_ms: int = 0
     elapsed_ms: int = 0
     rows: int = 0
-    """The number of other rows, which shows whether one was lost."""
+    """The number of rows besides this one; a scan that finds fewer shows that a row was lost."""
     switched_at: int = 0
-    """Index of the switch, then that of the first effect; 0 before."""
+    """The log index of the entry that switched the log from calls to effects; 0 before the switch.
+    Once the first effect is applied, it is the index of that effect.
+    """
     has_old_entries: bool = False
     base: bytes = b""
     turns: tuple[str, ...] = ()
-    """Nodes that wait; it is the first one's turn."""
+    """The nodes that are queued for the write lease; the first of them holds it."""
     turn: int = 0
-    """Rises whenever a turn begins or is renewed."""
+    """A counter that rises whenever the write lease changes hands or is renewed."""
     staged: bytes = b""
-    """Id of the effect whose first parts are stored."""
+    """The id of the large effect whose first parts are stored, while its last part is awaited."""
     parts: int = 0
 
     def pack(self) -> bytes:
-        """Return the row."""
+        """Encode the bookkeeping as the row `STATE`."""
         return encode(_fields_of(self))
 
     @classmethod
     def unpack(cls, row: bytes | None) -> Progress:
-        """Return the progress of a row; the initial one for None, ValueError for something else."""
+        """Decode the row `STATE`, or return the initial progress for None.
+
+        A malformed row raises ValueError.
+        """
         if row is None:
             return cls()
         fields = decode(row)
@@ -97,7 +109,7 @@ class Progress:
         return progress
 
     def advance(self, index: int, times: tuple[int, int]) -> None:
-        """Go to an entry."""
+        """Move on to an entry's log index, wall-clock and elapsed time; no time goes back."""
         self.index = index
         self.time_ms, self.elapsed_ms = max(self.time_ms, times[0]), max(self.elapsed_ms, times[1])
 
@@ -107,12 +119,12 @@ class Progress:
 
     @property
     def last_applied(self) -> LogId:
-        """Id of the last entry applied."""
+        """The id of the last entry applied."""
         return LogId(self.term, self.index)
 
     @property
     def reserved_s(self) -> float:
-        """For how long the holder of the turn has said that it may be silent, or 0."""
+        """For how long the holder of the write lease has said that it may not renew, or 0."""
         if self.turns and self.staged.startswith(_RESERVATION):
             time_ms, _, node = self.staged.removeprefix(_RESERVATION).partition(b" ")
             if node == self.turns[0].encode() and time_ms.isdigit():
@@ -131,13 +143,16 @@ class Effect:
     id: bytes
     rows: dict[bytes, bytes | None]
     notes: bytes
-    """See `commit_metadata.py`; a call is its array, any other command bytes."""
+    """The encoded record of the commands that ran, for the history; see `commit_metadata.py`. In
+    it, a call is an array, and any other command is bytes.
+    """
 
     def entries(self, node: str, max_bytes: int = 1 << 62) -> Iterator[bytes]:
-        """Yield the log entries; the effect commits with the last one."""
+        """Yield the effect as log entries of at most `max_bytes`; the last entry commits it."""
         body = encode((self.rows, self.notes))
         size = max_bytes - _OVERHEAD_BYTES - 4 * len(node)
-        # The first part takes the turn. It is small, since all nodes read it even if it loses.
+        # The first part takes the write lease. It is small, since all nodes read it even if it
+        # loses.
         first = min(size, _FIRST_PART_BYTES) if node and len(body) > size else size
         cuts = [0, *range(first, len(body), size), len(body)]
         for number, (start, stop) in enumerate(pairwise(cuts)):
@@ -145,34 +160,40 @@ class Effect:
             yield MAGIC + encode((_EFFECT, node, self.base, self.id, number, is_last, part))
 
     def fields(self, node: str) -> list[Any]:
-        """Return what `read_entry` makes of this effect's entry, if it has only one."""
+        """Return the fields that `read_entry` would decode, for an effect that fits one entry."""
         # The rows are copied, because a container that a command has leaked can still change them.
         return [_EFFECT, node, self.base, self.id, 0, True, [{**self.rows}, self.notes]]
 
 
 def wait_entry(node: str) -> bytes:
-    """Return the entry with which a node queues for a turn, or renews its own."""
+    """Return the entry with which a node queues for the write lease, or renews its lease."""
     return MAGIC + encode([_WAIT, node])
 
 
 def end_entry(turn: int) -> bytes:
-    """Return the entry that ends a turn, unless it was renewed."""
+    """Return the entry that ends a turn with the write lease, unless the turn was renewed."""
     return MAGIC + encode([_END, turn])
 
 
 def reservation_entry(node: str, base: bytes, silence_s: float) -> bytes:
-    """Return the entry with which a node takes or renews its turn, and announces a silence."""
+    """Return the entry with which a node takes or renews the write lease for a longer time.
+
+    It asks the other nodes to wait for `silence_s` without a renewal.
+    """
     id = b"%s%d %s" % (_RESERVATION, silence_s * 1000, node.encode())
     return MAGIC + encode([_EFFECT, node, base, id, 0, False, b"\0"])
 
 
 def switch_entry(version: int) -> bytes:
-    """Return the switch, given the version in force; 0 for a new state."""
+    """Return the entry that switches a log from calls to effects.
+
+    `version` is the version in force, or 0 for a new state.
+    """
     return encode([version, _SWITCH, []])
 
 
 def switch_version(item: Any) -> int | None:
-    """Return the version of a decoded switch; None for anything else."""
+    """Return the version in a decoded `switch_entry`; None if the item is anything else."""
     is_switch = type(item) is list and item[1:] == [_SWITCH, []] and type(item[0]) is int
     return item[0] if is_switch else None
 
@@ -180,7 +201,7 @@ def switch_version(item: Any) -> int | None:
 def read_entry(data: bytes) -> list[Any] | None:
     """Return the fields of an entry; None if it is malformed.
 
-    An effect of one part gets its decoded body.
+    If the entry holds a whole effect, the last field is decoded too, as `[rows, notes]`.
     """
     try:
         fields = decode_any(data[len(MAGIC) :]) if data.startswith(MAGIC) else None
@@ -203,27 +224,32 @@ def _read_body(data: bytes) -> list[Any]:
 
 
 def notes_of(effect: Effect) -> tuple[int, int, list[bytes]]:
-    """Return the times that an effect was evaluated at, and its commands."""
+    """Return the wall-clock and elapsed time of an effect's evaluation, and its commands."""
     time_ms, elapsed_ms, commands = decode_prefix(effect.notes)
     return time_ms, elapsed_ms, [one if type(one) is bytes else encode(one) for one in commands]
 
 
 class Applying:
-    """Applies entries after the switch, and collects the rows to write."""
+    """Applies the entries of a log that holds effects, and collects the rows to write."""
 
     def __init__(self, rows: Rows, progress: Progress, changes: dict[bytes, bytes | None]) -> None:
         self._stored, self.progress, self.changes = rows, progress, changes
         self.rejected: set[int] = set()
         """The positions of the rejected entries in their block."""
         self.values: dict[int, bytes] = {}
-        """The answers by position; only the calls before the switch have any."""
+        """The encoded answer of each entry, by the entry's position in its block. Only the logged
+        calls of format 1 have answers; effects have none.
+        """
         self.accepted: Effect | None = None
         """The effect that was accepted last."""
         self.notes: list[tuple[int, bytes]] = []
-        """Index and notes of each accepted effect."""
+        """The log index and the notes of each accepted effect."""
 
     def apply(self, block: EntryBlock, start: int = 0, own: OwnEntry = NO_ENTRY) -> None:
-        """Apply a block's entries from a position on; `own` is not decoded again."""
+        """Apply a block's entries from a position on.
+
+        `own` is the entry that this node is appending, whose fields need not be decoded again.
+        """
         for at, data in enumerate(block.payloads[start:], start):
             self.progress.advance(block.first_index + at, block.times[at])
             if data and not self._apply_entry(own[1] if data == own[0] else read_entry(data)):
@@ -239,8 +265,9 @@ class Applying:
         if fields[0] == _WAIT:
             self._queue(fields[1])
             return True
-        # The number makes an end stale after a renewal, and after another waiter's end: several
-        # waiters time out together, and must not also end the turns of the next holders.
+        # An entry that ends a turn is void after a renewal, and after another node has ended that
+        # turn. Several waiting nodes time out together, and must not also end the turns of the next
+        # holders.
         if is_current := fields[1] == progress.turn:
             self._end_lease()
         return bool(is_current)
@@ -260,21 +287,28 @@ class Applying:
         self, node: str, base: bytes, id: bytes, number: int, is_last: bool, part: Any
     ) -> bool:
         progress = self.progress
-        # Another effect's first part replaces the staged ones; parts of two must never be joined.
+        # The first part of another effect replaces the stored parts, since the parts of two effects
+        # must never be joined.
         follows = not number or (progress.staged, progress.parts) == (id, number)
-        # A lone node has no name, and the turns in a cluster's backup are nothing to it.
+        # A lone node has no name. It ignores the write lease, which a cluster's backup may still
+        # record.
         may_write = not node or progress.turns[:1] in ((), (node,))
         if base != progress.base or not may_write or not follows:
-            # Queued by the entry that lost, so that it needs no second append to get its turn.
+            # The entry that lost queues its node, which thus needs no second append to get its
+            # turn.
             self._queue(node)
             return False
         if not is_last:
             if not number:
-                self._take_parts()  # of a node that died, or lost its turn
-            # Parts are rows, so that a snapshot between two of them has the earlier ones.
+                # Discard the stored parts of a node that has died or lost its turn.
+                self._take_parts()
+            # Parts are stored as rows, so that a snapshot between two parts contains the earlier
+            # parts.
             self.changes[PART + number.to_bytes(4, "big")] = part
             progress.staged, progress.parts = id, number + 1
-            self._queue(node)  # takes or renews the turn, lest others overtake a long effect
+            # Each part takes or renews the write lease, so that no other node overtakes a long
+            # effect.
+            self._queue(node)
             return True
         earlier = self._take_parts() if progress.parts else []
         try:
@@ -288,8 +322,9 @@ class Applying:
         self.changes.update(rows)
         self.accepted = Effect(base, id, rows, notes)
         self.notes.append((progress.index, notes))
-        progress.base = id  # so a second copy of this entry is rejected
-        self._end_lease()  # one effect a turn, or a busy node would keep it
+        progress.base = id  # With the new base, a second copy of this entry is rejected.
+        # A turn carries one effect, or else a busy node would keep the write lease.
+        self._end_lease()
         return True
 
     def _take_parts(self) -> list[bytes]:
@@ -303,7 +338,10 @@ class Applying:
 def changes_after(
     rows: Rows, progress: Progress, blocks: Iterable[EntryBlock]
 ) -> dict[bytes, bytes | None]:
-    """Return the row changes of the entries that follow some rows; they come after the switch."""
+    """Return the changes that some blocks of entries make to some rows.
+
+    The log must already have switched from calls to effects before these entries.
+    """
     progress, changes = progress.copy(), dict[bytes, bytes | None]()
     applying = Applying(rows, progress, changes)
     for block in blocks:
@@ -317,7 +355,7 @@ def commits(
 ) -> Iterator[tuple[Entry, Effect]]:
     """Apply entries one at a time, and yield each accepted effect before its rows are written.
 
-    The calls before the switch need the application's code, so they are skipped, and only set
+    The logged calls of format 1 need the application's code, so they are skipped, and only set
     `has_old_entries`. The first effect replaces all that they would have written.
     """
     progress = Progress.unpack(rows.get(STATE))
@@ -345,7 +383,7 @@ def _skip_call(progress: Progress, entry: Entry) -> None:
 
 
 def keys_in(data: bytes) -> Iterable[bytes] | None:
-    """Return the keys of the rows that an entry may change; None if it does not tell."""
+    """Return the keys of the rows that an entry may change; None for a part of a large effect."""
     fields = read_entry(data)
     if fields is None or fields[0] != _EFFECT:
         return ()

@@ -1,6 +1,7 @@
 """Evaluates batches of requests on an overlay, which collects their effect.
 
-Calls run here. `sessions.py`, `users.py`, `due_timers.py` and `maintenance.py` do the rest.
+Calls of commands run here. `sessions.py`, `users.py`, `due_timers.py` and `maintenance.py` handle
+sessions, the server's users, timers and maintenance.
 """
 
 from __future__ import annotations
@@ -44,15 +45,18 @@ from dengine_sm.storage._rows import Rows
 
 _OPEN_SESSION = encode_command(OpenSession())
 _BATCH_S, _LONGEST_BATCH_S = 0.02, 0.1
-"""A batch ends after this much CPU time, or else wall time.
+"""The CPU time and the wall time after which a batch ends, whichever is reached first.
 
-Waiting for a core or for the GIL must not shrink batches: more of them would add to the load.
+The usual limit is CPU time, because waiting for a core or for the GIL must not shrink batches: more
+batches would add to the load.
 """
 _BATCH_ROWS = 10_000
 
 
 class Evaluation:
-    """Evaluates one batch after another, each after `rows.reset` and `set_times`.
+    """Runs batches of requests on an overlay of the rows, which collects their changes.
+
+    Before each batch, the caller has to call `rows.reset` and `set_times`.
 
     Args:
         newest: the newest class of this program.
@@ -69,23 +73,34 @@ class Evaluation:
         self.keys = IdempotencyKeys(self.rows, newest)
         self.timers = DueTimers(self)
         self.conversion_error = ""
-        """Why converting has paused, until the node starts again or the schema changes."""
+        """The error that has paused the conversion of stored values, or "". The pause lasts until
+        the node starts again or the schema changes.
+        """
         self.needs_deploy = False
-        """Whether a command or timer of this batch has needed an edit that is not in force."""
+        """Whether a command or timer of this batch needs a schema change that is not deployed."""
         self.is_visitor = False
-        """Whether only the requests run, without timers and maintenance."""
+        """Whether only the requests run, without timers and maintenance, as on any node that is not
+        the service.
+        """
         self.check_code: Callable[[bytes | None, Code], None] = lambda service, command: None
-        """Warns of a visitor's command, given the row `SERVICE`."""
+        """A callback that warns if a command runs with undeployed code on a node that is not the
+        service. It gets the row `SERVICE` and the command.
+        """
         self.decimal_context: Context | None = None
-        """The service's context, for the code that has no caller; None for the present one."""
+        """The service's `decimal` context, for code without a caller, such as timers; None to use
+        the thread's present context.
+        """
         self.scope: Scope
         self._schema: bytes | None = None
         self._bind_older = lru_cache(16)(lambda b, keys: Binding(newest, self.rows, b.limits, keys))
         self.swept_ms = 0
-        """When expired sessions and keys were last deleted."""
+        """The elapsed time at which expired sessions and idempotency keys were last deleted."""
 
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
-        """Set the times for what follows; raise `SchemaError` if the class cannot read the rows."""
+        """Begin a batch at the given times, and forget the results of the last batch.
+
+        It raises `SchemaError` if the class cannot read the rows.
+        """
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
         self.timers.backlog = self.timers.without_due = None
         self.timers.passed = {*self.timers.passed_before}
@@ -97,7 +112,7 @@ class Evaluation:
         self.follow_schema()
 
     def follow_schema(self) -> None:
-        """Use the class and the schema that are in effect, if there is one."""
+        """Bind `scope` to the schema in the rows and to its class, if the rows have a schema."""
         if (row := self.rows.get(SCHEMA)) is not None:
             if row != self._schema:
                 self.scope, self._schema = Scope(self._bind(self.rows), self.rows), row
@@ -105,21 +120,24 @@ class Evaluation:
             self.scope.set_times(self.time_ms, self.elapsed_ms)
 
     def stay_behind(self, log_ms: int) -> None:
-        """Note that the time of the log is ahead; move the schedules if the clock jumped back."""
+        """Record that the log's time is ahead of this node's wall clock.
+
+        If the clock has just jumped back, the next runs of periodic commands are planned again.
+        """
         if wall_clock.record(self.rows, log_ms, self.time_ms, self.elapsed_ms):
             periodic.set_back(self.rows, self.time_ms)
 
     def create(self, version: int) -> None:
-        """Begin the state with a version, unless it has begun."""
+        """Create the first rows of the state for a version of the class, unless they exist."""
         if self.rows.get(SCHEMA) is None:
             self.rows.update(first_rows(schema.version_of(self.newest, version)))
             self.follow_schema()
 
     def deploy(self, rehearse: Callable[[Rows, Target], Changes], target: Target) -> None:
-        """Make this program's schema take effect, before any other change.
+        """Make this program's schema take effect; it must be the first change of the batch.
 
         Raises:
-            ConversionFailed, SchemaError: discard the batch.
+            ConversionFailed, SchemaError: the rows do not fit, and the batch must be discarded.
         """
         with self.watchdog.converting():
             self.rows.update(rehearse(self.rows, target))
@@ -128,7 +146,8 @@ class Evaluation:
     def run_batch(self, requests: Sequence[Call | bytes], seed: int) -> list[Answer]:
         """Run due timers and the first requests, for a limited time; then do some maintenance.
 
-        Fewer are answered, even none, while timers are due: see `DueTimers`.
+        It returns the answers of the requests that ran. While timers are due, that may be none: see
+        `DueTimers`.
         """
         answers: list[Answer] = []
         rows, clock = self.rows, time.perf_counter
@@ -138,7 +157,8 @@ class Evaluation:
             took_s = clock() - began_s
             if len(rows.changes) > _BATCH_ROWS or took_s > _LONGEST_BATCH_S:
                 return True
-            return took_s > _BATCH_S and time.thread_time() > cpu_end_s  # the latter is slower
+            # The CPU clock is slower to read, so it is asked last.
+            return took_s > _BATCH_S and time.thread_time() > cpu_end_s
 
         for request in requests:
             may_be_due = rows.get(NEXT_DUE) != self.timers.without_due
@@ -148,8 +168,9 @@ class Evaluation:
                 break
             self.timers.resumed = None
             if self.timers.passed and not answers:
-                # These requests get a batch's time. In the next one, another node might have
-                # continued the chain of timers, and they would wait for it again.
+                # These requests get the full time of a batch. By the next batch, another node might
+                # have continued the chain of timers, and the requests would wait for the chain
+                # again.
                 began_s, cpu_end_s = clock(), time.thread_time() + _BATCH_S
             if not isinstance(request, bytes):
                 run = self.run_once if request.once else self.run_call
@@ -181,7 +202,9 @@ class Evaluation:
         if self.is_visitor:
             try:
                 self.check_code(self.rows.get(SERVICE), operation)
-            except StrictError as exc:  # no crash of the command, which a key would remember
+            # This is a refusal and no crash of the command, so it is not stored for an idempotency
+            # key.
+            except StrictError as exc:
                 return False, refusal(str(exc))
         if call.version != cls.version:
             old_calls = layout.read(self.rows, OLD_CALLS, {}) | {call.version: self.elapsed_ms}
@@ -217,11 +240,11 @@ class Evaluation:
         return self._pending(text) if call.version > version else refusal(text)
 
     def _pending(self, text: str) -> bytes:
-        """Return a `DeployPending`; a replayed call keeps the answer that it had."""
+        """Return an encoded `DeployPending`, or the plain refusal that a replayed call once got."""
         return refusal(text) if self.rows.is_replaying else answer_of(DeployPending(text), None)
 
     def arguments_of(self, call: Call) -> Sequence[Any]:
-        """Decode the arguments, by the version that encoded them."""
+        """Decode a call's arguments with the version of the class that encoded them."""
         spare, call.spare = call.spare, None
         if spare is not None:
             return spare
@@ -254,10 +277,15 @@ class Evaluation:
         return result
 
     def _run_for_older(self, operation: Any, args: OlderArguments, codec_of: CodecOf | None) -> Any:
-        """Run a command until its records have the newer fields of those that they overwrite."""
+        """Run a command whose caller has older code, so that its records lack newer fields.
+
+        If the command stores one of these records over another, the missing fields are taken from
+        the overwritten record, and the command runs again with them.
+        """
         omitted = frozenset((type(one[0]), k) for one in args.incomplete.values() for k in one[2])
         binding = self._bind_older(self.scope.binding, omitted)
-        decode, values = args.source[0], deepcopy(args.source[1])  # the log has the call as sent
+        # The values are copied, because the log has to get the call as it was sent.
+        decode, values = args.source[0], deepcopy(args.source[1])
         while True:
             scope, given = Scope(binding, self.rows), arguments_in(decode, values)
             scope.set_times(self.time_ms, self.elapsed_ms)
@@ -272,12 +300,12 @@ class Evaluation:
                     raise
 
     def check_failure(self, error: BaseException, operation: Operation[Any, Any, Any]) -> None:
-        """Raise if a command's error is not its own."""
+        """Raise the storage's error if a read has failed, as the command is then not to blame."""
         if self.rows.failure is not None:
             raise self.rows.failure
 
     def run_once(self, call: Call, seed: tuple[int, ...]) -> Answer:
-        """Run a call of a session, unless it has run."""
+        """Run a call of a session; a repeated call gets its stored answer instead."""
         run, most = partial(self.run_call, call, seed), self.scope.binding.limits.max_sessions
         return self.sessions.run_once(call, run, self.elapsed_ms, most)
 
@@ -287,7 +315,7 @@ class Evaluation:
         return self.sessions.open(self.time_ms, self.elapsed_ms, most)
 
     def run_other(self, data: bytes) -> Answer:
-        """Execute a command that is no call."""
+        """Execute a request that opens or closes sessions, sets the server's users, or is empty."""
         if data == _OPEN_SESSION:
             return self.open_session()
         if (sessions := calls.sessions_to_close(data)) is not None:

@@ -17,13 +17,13 @@ class FailureLog:
 
     Failures are of one kind if they have the same message, job, exception class and lines.
 
-    The next record says how many were left out. The frames of a timer have no local variables. In a
-    cluster, only the node that ran the job logs it.
+    The first log record of the next minute says how many failures were left out. The traceback of a
+    timer has no local variables. In a cluster, only the node that ran the job logs its failure.
     """
 
     def __init__(self) -> None:
         self._windows: dict[object, tuple[float, int]] = {}
-        """For each kind: when its minute began, and its failures since."""
+        """For each kind of failure: when its present minute began, and the failures since then."""
         self._lock = threading.Lock()
 
     def add(
@@ -34,7 +34,7 @@ class FailureLog:
         Args:
             error: the job's own exception.
             text: a format, whose first argument is the name of the job.
-            name: of the job.
+            name: the name of the command or task.
             *args: the other arguments of the format.
             is_crash: False for a rejection.
         """

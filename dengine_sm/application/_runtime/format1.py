@@ -11,19 +11,19 @@ from dengine_sm.entries import EntryBlock
 
 
 class EarlierLog(Protocol):
-    """Replays logged calls."""
+    """Replays a log of format 1, which holds calls instead of effects."""
 
     def __call__(
         self, state: ApplicationState, block: EntryBlock, start: int, applying: Applying
     ) -> int:
-        """Apply entries up to and including the switch; return the position after them."""
+        """Apply entries through the one that switches to effects; return the next position."""
 
 
 class EarlierSnapshot(Protocol):
-    """Reads snapshots, and encodes a field as they did."""
+    """Reads the snapshots of format 1, and encodes a field as those snapshots did."""
 
     def install(self, state: ApplicationState, directory: Path) -> None:
         """Write the rows of a snapshot into an empty state."""
 
     def encoded_field(self, machine: Any, name: str) -> bytes | None:
-        """Return the blocks of a field; None if the machine has none of this name."""
+        """Return a field encoded as in format 1; None if the machine has no such field."""

@@ -35,12 +35,14 @@ class IdempotencyKeyReused(Rejected):
 
 
 class IdempotencyKeys:
-    """The keys that were used, oldest first."""
+    """The idempotency keys that were used, oldest first, with their stored answers."""
 
     def __init__(self, rows: Overlay, newest: MachineClass) -> None:
         self._newest = newest
         self._used = StateDict[str, list[Any]](rows, IDEMPOTENCY_KEYS)
-        """For each key: the time, the digest, whether it succeeded, the answer, `_canonical`."""
+        """For each idempotency key: the elapsed time of its use, the digest of its call, whether
+        the call succeeded, the answer, and the digests from `_canonical`.
+        """
         self._added = 0
         self._missing = ""
         """The key that `answer` has just looked up, if it was not stored."""
@@ -60,7 +62,10 @@ class IdempotencyKeys:
         return False, answer_of(IdempotencyKeyReused(text), None)
 
     def remember(self, call: Call, now_ms: int, succeeded: bool, answer: Any) -> None:
-        """Store the answer of a command that has run, unless a retry may do better."""
+        """Store a command's answer under its idempotency key.
+
+        A crash or a `DeployPending` is not stored, because a retry may succeed.
+        """
         if succeeded or not (decode_prefix(answer)[0] is None or is_deploy_pending(answer)):
             if call.key != self._missing:  # an expired key moves to the end of the order
                 self._used.pop(call.key, None)
@@ -74,7 +79,11 @@ class IdempotencyKeys:
             self._added += 1
 
     def _digest(self, call: Call) -> bytes:
-        """Leave out defaults at the end, so that a retry fits after a parameter was added."""
+        """Return the digest of a call's name and arguments.
+
+        Trailing arguments that equal their defaults are left out, so that a retry still matches
+        after a parameter was added.
+        """
         values = [*call.values]
         operation = caller_of(self._newest, call.version, call.name)
         for at, default in reversed(operation.encoded_defaults.items()):
@@ -83,14 +92,18 @@ class IdempotencyKeys:
         return _digest_of(call.name, values)
 
     def _canonical(self, call: Call) -> list[bytes]:
-        """Return digests that outlast edits of the arguments' types: of values, and of members."""
+        """Return two digests of a call that stay the same when the arguments' types are edited.
+
+        The first covers the values. The second covers which member of each union they are, and is
+        empty without a union.
+        """
         operation, tags = caller_of(self._newest, call.version, call.name), list[str]()
         plain = zip(operation.types, operation.plainest(call.values), strict=False)
         values = [canonical(type_, data, tags) for type_, data in plain]
         return [_digest_of(call.name, values), _digest_of(call.name, tags) if tags else b""]
 
     def _was_edited(self, call: Call, used: list[Any]) -> bool:
-        """Tell whether a call is the one that a key was used for, in code with other types."""
+        """Tell whether a call repeats a key's first call, although the argument types changed."""
         if len(used) == 4:  # 0.2.0 wrote this row
             operation = caller_of(self._newest, call.version, call.name)
             plain = attrs.evolve(call, values=[*map(without_zones, operation.types, call.values)])
@@ -103,7 +116,11 @@ class IdempotencyKeys:
         return bool(used[0] + self._newest.__key_retention_ms__ <= now_ms)
 
     def erase(self, position: int, most: int, until_ms: int) -> int | None:
-        """Forget arguments and results, but not that a key was used; return where to go on."""
+        """Erase the digests and answers of a page of keys for a purge; the keys stay used.
+
+        Only keys that were used until `until_ms` are erased. It returns the position of the next
+        page, or None after the last page.
+        """
         items, resume = self._used._page(position, most, most)
         for key, used in items:
             if used[0] <= until_ms and used[1]:
@@ -111,7 +128,7 @@ class IdempotencyKeys:
         return resume
 
     def expire(self, now_ms: int) -> None:
-        """Delete old keys, faster than new ones come."""
+        """Delete expired idempotency keys, up to a limit that exceeds the number of new keys."""
         most, self._added = _SWEPT_KEYS + 2 * self._added, 0
         for key, used in islice(self._used.items(), most):
             if not self._has_expired(used, now_ms):

@@ -16,20 +16,25 @@ if TYPE_CHECKING:
     from dengine_sm.application._runtime.executor import Evaluation
 
 _MAINTENANCE_ITEMS = 250
-"""Converting so many values takes a few milliseconds."""
+"""How many items one batch expires or converts; converting so many takes a few milliseconds."""
 
 logger = logging.getLogger("dengine_sm.application")
 
 
 def maintain(evaluation: Evaluation) -> None:
-    """Expire sessions and keys, collect rows, and convert values: a little of each."""
+    """Do a little of each kind of maintenance, at the end of a batch.
+
+    It expires sessions and idempotency keys, deletes the rows of cleared containers, and converts
+    values to the present schema.
+    """
     rows, elapsed_ms = evaluation.rows, evaluation.elapsed_ms
     if not 0 <= elapsed_ms - evaluation.swept_ms < 1000:
         evaluation.swept_ms = elapsed_ms
         evaluation.sessions.expire(elapsed_ms, _MAINTENANCE_ITEMS)
         evaluation.keys.expire(elapsed_ms)
     if rows.get(GARBAGE):
-        collect(rows, 4 * _MAINTENANCE_ITEMS + len(rows.changes))  # faster than it can arise
+        # Garbage is deleted faster than the batch can have made it.
+        collect(rows, 4 * _MAINTENANCE_ITEMS + len(rows.changes))
     convert(evaluation, _MAINTENANCE_ITEMS)
 
 

@@ -1,4 +1,4 @@
-"""Removes what the rows still have of deleted values, a step for each request.
+"""Removes the traces of deleted values from the rows, for a purge; one request does one step.
 
 A request is `ERASE` and CBOR `[when it began, step, position]`; its answer is the next request.
 """
@@ -28,7 +28,11 @@ _KEPT_DIGITS = 4
 
 
 def execute(evaluation: Evaluation, request: bytes) -> tuple[bool, bytes | None]:
-    """Do a part; answer with the next request, with None at the end, or with why it cannot."""
+    """Do one step of a purge, and return whether it succeeded and an answer.
+
+    The answer is the request for the next step, None after the last step, or why the purge cannot
+    go on.
+    """
     began_ms, step, position = decode_prefix(request[len(ERASE) :])
     binding = evaluation.scope.binding
     drops = [str(one) for one in binding.changes if one.kind == "drop"]
@@ -54,7 +58,7 @@ def _forget_answers(evaluation: Evaluation, position: int, began_ms: int) -> int
 
 def _forget_keyed_calls(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
     count = len(evaluation.keys._used)
-    evaluation.keys.expire(began_ms)  # maintenance deletes only some each second
+    evaluation.keys.expire(began_ms)  # Maintenance deletes only some expired keys each second.
     if len(evaluation.keys._used) < count:
         return position
     return evaluation.keys.erase(position, _ITEMS, began_ms)
@@ -82,7 +86,11 @@ def _renew_bounds(evaluation: Evaluation, position: int, began_ms: int) -> int |
 
 
 def _blurred(last: int, table: Table[Any, Any]) -> int:
-    """Replace the highest key that a table has had; the result is no lower, so none is reused."""
+    """Return a substitute for `last`, the highest key that a table has ever had.
+
+    A deleted key may itself be data to erase, so `last` is rounded up to four significant digits
+    unless it is still in use. The result is never lower, so no key is given out twice.
+    """
     for _, _, (key, _) in islice(table._walk("", b"", END, True), 1):
         if type(highest := decode_prefix(key[1:])) is int and highest >= last:
             return highest

@@ -35,17 +35,23 @@ from dengine_sm.storage.engine import View
 T = TypeVar("T")
 
 UNSAFE_TO_RAISE = (SystemExit, GeneratorExit, CancelledError, StopIteration, CorruptionError)
-"""Raised by a query, these would end its caller's process or task, or start a rebuild."""
+"""The exceptions that a query must not pass on as they are, because they would end its caller's
+process or task, or start a rebuild.
+"""
 _BINDINGS = 4
-"""A program that awaits its deploy reads by two schemas."""
+"""How many bindings of the class to a schema are cached. A program that awaits its deploy reads by
+two schemas.
+"""
 
 
 class ReadableState:
-    """A node's own state, or what another process sees of it; a subclass has the rows.
+    """Runs queries on a node's own state, or on another process's view of that state.
+
+    A subclass provides the rows.
 
     Args:
         newest: the newest class of this program.
-        limits: for what is written.
+        limits: the limits on the keys, values and sessions that are written.
     """
 
     def __init__(self, newest: MachineClass, limits: Limits) -> None:
@@ -53,21 +59,25 @@ class ReadableState:
         self.rehearsal: Rehearsal | None = None
         """The dry run of this program's deploy, until the deploy has taken effect."""
         self.is_private = False
-        """Whether the state belongs to one reader, so a preview needs no other node's agreement."""
+        """Whether the state is one process's own copy. Its queries may then preview this program's
+        deploy without the agreement of other nodes.
+        """
         self.is_past = False
-        """Whether it is an earlier state or a backup, whose rows a command may put back."""
+        """Whether this is an earlier state or a backup. A command may store records that were read
+        from it in the present state again.
+        """
         self.metrics = CallMetrics()
-        """What has run on this state; a node serves those of its own state."""
+        """The metrics of the calls that have run on this state; a node's server exports them."""
         self._rehearsed_on: Binding | None = None
         self._bindings: dict[bytes | None, Binding] = {}
         self._known: tuple[bytes | None, Progress] = (None, Progress())
 
     def view(self) -> View:
-        """Pin the present rows."""
+        """Return a read view of the present rows, which later writes do not change."""
         raise NotImplementedError
 
     def errors(self, action: str) -> AbstractContextManager[None]:
-        """Return what translates the exceptions of the storage."""
+        """Return a context manager that turns the engine's exceptions into storage errors."""
         raise NotImplementedError
 
     def progress_in(self, row: bytes | None) -> Progress:
@@ -85,19 +95,24 @@ class ReadableState:
         return binding
 
     def scope_on(self, rows: Overlay) -> Scope:
-        """Return a machine on some rows; before the first entry, one of the oldest version."""
+        """Return the scope of a machine instance on some rows, at the present time.
+
+        If the rows have no schema yet, it is a new machine of the oldest version.
+        """
         if (row := rows.get(SCHEMA)) is None:
             rows.update(first_rows(schema.version_of(self.newest, min(self.newest.versions))))
         scope = Scope(self._bindings.get(row) or self.bind(rows), rows)
         time_ms, elapsed_ms = PRESENT.get()
-        progress = self.progress_in(Overlay.get(rows, STATE))  # no part of a read set
+        # `STATE` changes with every entry, so `Overlay.get` keeps it out of a watched query's
+        # reads.
+        progress = self.progress_in(Overlay.get(rows, STATE))
         time_ms = wall_clock.now_ms(rows, progress.time_ms, time_ms)
         scope.set_times(time_ms, max(progress.elapsed_ms, elapsed_ms))
         return scope
 
     @contextmanager
     def reading(self) -> Iterator[Scope]:
-        """Return a machine that shows the present state.
+        """Yield the scope of a machine instance on a read view of the present state.
 
         Raises:
             StorageError: a read failed, even if user code caught that.
@@ -118,7 +133,7 @@ class ReadableState:
 
     @cached_property
     def offer(self) -> dict[int, bytes]:
-        """The fingerprint of each version of this program."""
+        """The schema fingerprint of each version of this program's class, by version number."""
         return schema_agreement.offer_of(self.newest)
 
     def _rehearsal(self) -> Rehearsal:
@@ -130,17 +145,20 @@ class ReadableState:
         return self._rehearsal().changes(rows, target)
 
     def keep_rehearsal(self, rehearsal: Rehearsal) -> None:
-        """Tell a rehearsal of all later writes, until the schema changes."""
+        """Keep a dry run of the deploy informed of all later writes, until the schema changes."""
         with closing(self.view()) as view, self.errors("read"):
             self._rehearsed_on, self.rehearsal = self.bind(view), rehearsal
 
     def _forget_rehearsal(self, binding: Binding) -> None:
-        """Free its memory when the schema has changed, as by the deploy."""
+        """Drop the dry run of the deploy to free its memory, if the schema has changed since."""
         if self._rehearsed_on is not binding:
             self.rehearsal = None
 
     def _preview(self) -> View:
-        """Pin the rows as this program's deploy will leave them, unless its version waits."""
+        """Return a read view of the rows as this program's deploy will leave them.
+
+        A new version of the class is left out while it waits for the agreement of other nodes.
+        """
         with self._rehearsal().lock, self.errors("read"):
             view = self.view()
             try:
@@ -159,14 +177,15 @@ class ReadableState:
     def query(
         self, run: Callable[[Scope], T], version: float = 0, read: ReadSet | None = None
     ) -> T:
-        """Call a function with a machine on one state.
+        """Call a function with the scope of a machine instance on one consistent state.
 
-        That is a preview of this program's deploy if the function needs a new index or version.
+        If the function needs an index or a version that is not deployed yet, it runs on a preview
+        of the state after this program's deploy.
 
         Args:
-            run: may be called twice.
-            version: of the caller's class.
-            read: is filled again with what the function reads.
+            run: the function, which is called a second time if it turns out to need the preview.
+            version: the version of the caller's class.
+            read: a read set, which is cleared and then filled with what the function reads.
         """
         previews = False
         while True:
@@ -186,7 +205,8 @@ class ReadableState:
                         if previews or not rows.has_missed_index:
                             raise
                     finally:
-                        del scope.machine  # ends a cycle, so the garbage collector has no work
+                        # This ends a reference cycle, so that the garbage collector has no work.
+                        del scope.machine
                     if read and scope.has_read_time:
                         read.clear()
                     if previews or not rows.has_missed_index:
@@ -247,7 +267,7 @@ class ReadableState:
     def call(
         self, call: Operation[Any, Any, T], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> T:
-        """Run a query of this program; return and raise what a server's client would."""
+        """Run a query of this program, with the result or error that a remote client would get."""
 
         def run(scope: Scope) -> Any:
             query = scope.binding.cls.operations.get(call.name)
@@ -267,7 +287,7 @@ class ReadableState:
 
 
 class PatchedView(Patched):
-    """A view with changes on top."""
+    """A read view that shows some changed rows in place of the stored rows."""
 
     def __init__(self, view: View, changes: Changes) -> None:
         super().__init__(view, changes)
@@ -275,9 +295,10 @@ class PatchedView(Patched):
 
 
 def raise_if_foreign(error: BaseException) -> None:
-    """Raise an error that is not the query's own, but that of a signal or of the node."""
+    """Raise an error again if it comes from a signal or from the node, and not from the query."""
     raise_interruption(error)
-    # Ctrl-C reaches only the main thread. If the storage has failed, `query` raises that later.
+    # Ctrl-C reaches only the main thread. If the storage has failed, `query` raises the storage's
+    # error later.
     is_own = isinstance(error, KeyboardInterrupt) and current_thread() is not main_thread()
     if not (is_own or isinstance(error, UNSAFE_TO_RAISE)):
         require_own(error)

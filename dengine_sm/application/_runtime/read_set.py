@@ -10,12 +10,13 @@ from dengine_sm.storage._rows import Rows
 ReadSet: TypeAlias = dict[tuple[bytes, int], int]
 """A hash of each row that was read, by its key and the offset from which it was read.
 
-Empty before the first run, and for a result that depends on more than rows, such as the time.
+It is empty before a watched query's first run, and if the result depends on more than rows, such as
+the time.
 """
 
 
 class Recording(Overlay):
-    """Notes all reads in a read set."""
+    """An overlay that records each row that a watched query reads in a `ReadSet`."""
 
     def __init__(self, rows: Rows, read: ReadSet) -> None:
         super().__init__(rows)

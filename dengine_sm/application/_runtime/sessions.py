@@ -19,12 +19,17 @@ SESSION_MS = 3_600_000
 
 
 class Sessions:
-    """The sessions in the rows of an evaluation; `most` is always the limit of their number."""
+    """The client sessions that are stored in the rows of an evaluation.
+
+    In every method, `most` is the largest number of sessions allowed.
+    """
 
     def __init__(self, rows: Overlay) -> None:
         self._rows = rows
         self.table = StateDict[int, list[Any]](rows, SESSIONS)
-        """In the order of last use: its time, its sequence, whether it succeeded, its answer."""
+        """The sessions by id, in the order of last use. Each has the elapsed time of that use, and
+        the sequence number, success and answer of its last call.
+        """
 
     def run_once(self, call: Call, run: Callable[[], Answer], elapsed_ms: int, most: int) -> Answer:
         """Run a call unless its session has run it; a repetition gets the same answer."""
@@ -38,21 +43,23 @@ class Sessions:
             used[0] = elapsed_ms
         if sequence > used[1]:
             used[1:] = sequence, *run()
-        self.table[session] = used  # the last one used comes last
+        self.table[session] = used  # A session that was deleted above moves to the end.
         return (False, SEQUENCE_PASSED) if sequence < used[1] else (used[2], used[3])
 
     def must_move(self, used_ms: int, elapsed_ms: int, most: int) -> bool:
-        """Tell whether a session goes to the end, which costs several rows more than an update.
+        """Tell whether a session that is used now has to move to the end of the order of use.
 
-        Until sessions are scarce, their order need only be right to the second.
+        A move writes several rows more than an update. So until half of the allowed sessions exist,
+        their order is kept right only to the second.
         """
         return 2 * len(self.table) > most or used_ms // 1000 != elapsed_ms // 1000
 
     def open(self, time_ms: int, elapsed_ms: int, most: int) -> Answer:
-        """Open a session; beyond the limit, it replaces the one that was idle longest."""
+        """Open a session; at the limit, the session that was idle longest is closed for it."""
         while self.table and len(self.table) >= most:
             del self.table[next(iter(self.table))]
-        # The id comes from the time, so that a restored state gives out none that a client has.
+        # The id comes from the time, so that a restored state gives out no id that a client already
+        # has.
         session = max(layout.read(self._rows, SESSION_COUNT, 0) + 1, time_ms << 10)
         return self.add(session, elapsed_ms)
 

@@ -46,14 +46,14 @@ from dengine_sm.storage._store import refuse
 from dengine_sm.storage.engine import View
 
 Maintenance: TypeAlias = Callable[[Evaluation], None] | None
-"""Work of the node's own, evaluated in place of requests."""
+"""A function that does the node's own work, such as a deploy, in an evaluation; or None."""
 
 _WATCHED = NEXT_DUE, CLOCK, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS, NODES, SERVICE
 _AT_ONCE = 1024
 
 
 class _LiveRows:
-    """The present rows, for the thread that writes."""
+    """Reads the engine's present rows without pinning a view; only for the thread that writes."""
 
     def __init__(self, store: Any) -> None:
         self.get, self._store = store.get, store
@@ -64,13 +64,13 @@ class _LiveRows:
 
 
 class ApplicationState(ReadableState):
-    """An engine with the rows of `layout.py`.
+    """The state of a `Machine` on a storage engine; `layout.py` describes its rows.
 
     Args:
-        machine: the state machine that has it.
+        machine: the state machine that this state belongs to.
         newest: the newest class of this program.
-        storage: of the state machine.
-        limits: for what is written.
+        storage: the storage of that state machine.
+        limits: the limits on the keys, values and sessions that are written.
     """
 
     def __init__(
@@ -82,35 +82,37 @@ class ApplicationState(ReadableState):
         self.rows: Rows = OwnRows()
         self.progress = Progress()
         self.appending = NO_ENTRY
-        """The effect that this node is appending."""
+        """The entry that this node is appending, with its fields, so that applying it needs no
+        decoding.
+        """
         self._notes = Notes(newest)
         self.version = 0
-        """In force; 0 before the first."""
+        """The version of the class that is in force; 0 before the first deploy."""
         self.schema_row: bytes | None = None
         self.deploy_error = ""
         self.is_deployed = False
         """Whether this program's schema is known to be the one in force."""
         self.runs_jobs = True
-        """False while the node's process is not the service."""
+        """Whether this node runs timers and tasks; False while its process is not the service."""
         self.has_neglected_tasks = False
-        """Whether such a node has seen that no other one takes the due tasks."""
+        """Whether this node, which is not the service, has seen that no node runs the due tasks."""
         self.waiting_tasks: dict[Any, str] = {}
         self.waiting_timers: dict[int, tuple[str, int]] = {}
-        """Command and due time of the timers that this code cannot run, by their numbers."""
+        """The command and due time of each timer that this code cannot run, by timer number."""
         self.waiting_counts = {"tasks": WaitingJobs(), "timers": WaitingJobs()}
         self.watched: dict[bytes, bytes | None] = {}
-        """The rows that a node asks for after every chunk."""
+        """Cached copies of the rows that a node reads after every chunk, by their keys."""
         self.on_tasks: Callable[[], None] = lambda: None
-        """Told when a chunk has added or removed new tasks."""
+        """The callback that wakes the task runner when a chunk has added or removed tasks."""
         self.watchdog = Watchdog()
 
     def open(self) -> None:
-        """Read the engine, which was just opened."""
+        """Begin to read from the engine, which was just opened."""
         self.rows = _LiveRows(self.store)
         self.reload()
 
     def reload(self) -> None:
-        """Read what is kept at hand."""
+        """Read the cached rows from the engine again: progress, `watched` and the schema."""
         self.progress = Progress.unpack(self.store.get(STATE))
         self.watched = {key: self.store.get(key) for key in _WATCHED}
         self._note_schema(self.store.get(SCHEMA))
@@ -126,7 +128,7 @@ class ApplicationState(ReadableState):
     # Reading
 
     def present(self) -> Progress:
-        """Return the progress that the engine shows to this thread."""
+        """Read the applied log index and the other bookkeeping from the engine, in any thread."""
         try:
             return self.progress_in(self.store.get(STATE) if self._storage.is_open else refuse())
         except Exception:
@@ -134,7 +136,7 @@ class ApplicationState(ReadableState):
                 raise
 
     def view(self) -> View:
-        """Pin the present rows."""
+        """Return a read view of the present rows, which later writes do not change."""
         try:
             view: View = self.store.view() if self._storage.is_open else refuse()
         except Exception:
@@ -143,12 +145,12 @@ class ApplicationState(ReadableState):
         return view
 
     def errors(self, action: str) -> AbstractContextManager[None]:
-        """Return what translates the engine's exceptions."""
+        """Return a context manager that turns the engine's exceptions into storage errors."""
         return self._storage.errors(action)
 
     @contextmanager
     def pinned(self) -> Iterator[Rows]:
-        """Pin the present rows for another thread, which may outlast the block."""
+        """Yield a read view of the present rows for another thread, which may outlast the block."""
         with closing(ClosableView(self.view())) as rows:
             yield rows
 
@@ -157,7 +159,7 @@ class ApplicationState(ReadableState):
         return any(length_in(self.watched[key]) for key in (NEW_TASKS, FAILING_TASKS))
 
     def has_maintenance(self, *, converts: bool) -> bool:
-        """Tell whether rows wait to be collected or converted."""
+        """Tell whether rows of cleared containers await deletion, or values await conversion."""
         garbage = self.watched[GARBAGE]
         return bool((garbage and length_in(garbage)) or (converts and self.watched[CONVERTING]))
 
@@ -175,8 +177,12 @@ class ApplicationState(ReadableState):
 
     @contextmanager
     def rehearsing(self) -> Iterator[Callable[[Target, Report], None]]:
-        """Pin the rows; yield what checks a deploy on them, in any thread, until the block ends."""
-        rehearsal = self._rehearsal()  # first, so that it is told of all later writes
+        """Yield a function that checks a deploy on a read view of the present rows.
+
+        Any thread may call the function until the block ends.
+        """
+        # The dry run exists before the rows are pinned, so that it is told of all later writes.
+        rehearsal = self._rehearsal()
         context = service_context()
 
         def rehearse(target: Target, report: Report) -> None:
@@ -189,7 +195,7 @@ class ApplicationState(ReadableState):
     # Evaluating
 
     def new_evaluation(self) -> Evaluation:
-        """Return what evaluates batches on this state, in one thread at a time."""
+        """Return a new `Evaluation` of this state, which one thread at a time may use."""
         return Evaluation(self.newest, self.bind, self.watchdog)
 
     def evaluate(
@@ -201,15 +207,17 @@ class ApplicationState(ReadableState):
         rows: Rows | None = None,
         id: bytes = b"",
     ) -> tuple[Effect, list[Answer]]:
-        """Run the first requests, or maintenance, and change nothing.
+        """Run maintenance and the first requests; return their effect and their answers.
+
+        The stored rows do not change.
 
         Args:
-            evaluation: from `new_evaluation`.
-            requests: from `calls.parse`.
+            evaluation: a result of `new_evaluation`.
+            requests: results of `calls.parse`.
             stamp: wall-clock and elapsed time.
-            maintenance: runs first.
-            rows: of a read view; without it, the present ones.
-            id: of the effect, which seeds random numbers; a new one unless given.
+            maintenance: a function that runs before the requests, or None.
+            rows: a read view to evaluate on; the present rows unless given.
+            id: the id of the effect, which seeds random numbers; a new id unless given.
         """
         if not self._storage.is_open:
             refuse()
@@ -242,18 +250,19 @@ class ApplicationState(ReadableState):
         logged = [one if isinstance(one, bytes) else one.fields() for one in requests]
         details = signatures, *outcomes_of(answers, evaluation.runs, changes)
         notes = encode((*times, logged, details))
-        # Without a second call of `encode`: an array of 3, and an item after it.
+        # The notes are an array of three items, and then the details. Changing the array's length
+        # from 4 to 3 gives that form without a second call of `encode`.
         return Effect(progress.base, id, changes, b"\x83" + notes[1:]), answers
 
     # Writing
 
     def add_progress(self, changes: dict[bytes, bytes | None], progress: Progress) -> None:
-        """Count the rows that there will be, and add the progress to the changes."""
+        """Update the row count in `progress`, and add `progress` to the changes as a row."""
         progress.rows += self._growth(changes)
         changes[STATE] = progress.pack()
 
     def write(self, changes: dict[bytes, bytes | None], progress: Progress) -> None:
-        """Write changes, after `add_progress`."""
+        """Write changed rows to the engine; `add_progress` must have been called on them."""
         if (rehearsal := self.rehearsal) is not None:
             rehearsal.note(self.progress.index, progress.index, changes)
         try:

@@ -29,14 +29,18 @@ class Watchdog:
 
     def __init__(self) -> None:
         self.running: tuple[str, int] | None = None
-        """Name and thread; a new tuple for each call."""
+        """The name and the thread id of the running command, or None. Each call sets a new tuple,
+        by which the watching thread tells two calls apart.
+        """
         self.is_asleep = False
-        """If this is true after setting `running`, the caller has to call `wake`."""
+        """Whether the watching thread sleeps. Whoever sets `running` has to read this afterwards,
+        and call `wake` if it is true.
+        """
         self._closed, self._woken = threading.Event(), threading.Event()
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Begin to watch; may be repeated."""
+        """Start the watching thread, unless it is running."""
         if self._thread is None:
             self._closed.clear()
             self._thread = threading.Thread(
@@ -53,7 +57,7 @@ class Watchdog:
             thread.join()
 
     def wake(self) -> None:
-        """Make the thread look at `running` again."""
+        """Wake the watching thread, so that it looks at `running` again."""
         self.is_asleep = False
         self._woken.set()
 
@@ -85,7 +89,11 @@ class Watchdog:
                 self._sleep()
 
     def _sleep(self) -> None:
-        """Wait for the next call. The flag is set before the look, so that no call is missed."""
+        """Wait until a command begins, or the watchdog closes.
+
+        `is_asleep` is set before `running` is read. So a command that begins meanwhile is either
+        seen here, or sees the flag and wakes this thread.
+        """
         self._woken.clear()
         self.is_asleep = True
         if self.running is None and not self._closed.is_set():
@@ -100,16 +108,19 @@ def _stack_of(thread: int) -> str:
 
 
 class TimerNote:
-    """A file with the number of the timer that runs, and how often this code has begun it.
+    """A file that names the running timer, and counts how often this code has begun that timer.
 
-    It is not synced: it has to outlive only a killed process, and losing it costs one more attempt.
+    After a restart, it reveals a timer during which the process is killed again and again.
+
+    The file is not synced: it has to outlive only a killed process, and losing it costs one more
+    attempt.
     """
 
     def __init__(self, path: Path, code: bytes) -> None:
         self._path, self._fd, self._code = path, -1, code
         self.running = 0
         self.slowest = 0.0, 0
-        """Seconds and number of the slowest timer that has ended since this was reset."""
+        """The duration in seconds and the number of the slowest timer since this was last reset."""
         self._began_s = 0.0
         self._unfinished, self._attempts = 0, 0
         with suppress(OSError, struct.error):
@@ -119,7 +130,7 @@ class TimerNote:
 
     @property
     def hung(self) -> int | None:
-        """The timer during which the node has ended again and again."""
+        """The number of the timer during which the process has died repeatedly, or None."""
         return self._unfinished if self._attempts >= _ATTEMPTS else None
 
     def write(self, number: int) -> None:
@@ -140,7 +151,7 @@ class TimerNote:
         self.write(0)
 
     def close(self) -> None:
-        """Close the file; a thread that is left behind writes no more."""
+        """Close the file; later writes, from an abandoned evaluation's thread, have no effect."""
         fd, self._fd, self._path = self._fd, -1, Path(os.devnull)
         if fd >= 0:
             os.close(fd)

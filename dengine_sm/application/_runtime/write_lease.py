@@ -1,9 +1,9 @@
 """The write lease of a cluster: queueing for it, renewing it, and ending that of a silent node.
 
-`effects.py` applies the entries that this module appends. Two of them are sent ahead of need:
+`effects.py` applies the entries that this module appends. Two kinds are sent in advance:
 
-    a place          a busy node queues again in the append of its effect, which saves a round trip
-    a reservation    a node that has lost its turn while it was silent asks for a longer silence
+- A busy node queues for the lease again in the append of its effect, which saves a round trip.
+- A node that lost the lease because it could not renew in time reserves a longer time to renew.
 
 A node evaluates calls optimistically, and takes the lease only if another effect has committed
 first. It renews the lease for up to 30 s, and as long again for each timer. The other nodes revoke
@@ -28,22 +28,29 @@ from dengine_sm.contract import ApplyResult, EvaluationContext
 from dengine_sm.errors import DEngineError
 
 SILENT_S = 1.0
-"""Waiters end a write lease that was not renewed for so long, unless more is reserved."""
+"""The seconds without a renewal after which the waiting nodes end a write lease, unless its holder
+has reserved more time.
+"""
 RENEW_S = 0.25
 LONGEST_S = 30.0
 _MOST_SILENT_LOSSES = 3
 _PASS_S = 0.5
-"""How long a node waits for another to run a timer."""
+"""How long a node waits for another node to run a due timer."""
 _BUSY_S = 0.02
-"""A node is busy if a call comes so soon after its last commit."""
+"""A node counts as busy if a call arrives within this time after its last commit."""
 
 
 class Attempts:
-    """The evaluations of one batch, and for how long the other nodes heard nothing of each."""
+    """Times the evaluations of one batch, to explain why the node has lost the write lease.
+
+    It measures how long each evaluation took, and the longest time without a renewal of the lease.
+    """
 
     def __init__(self) -> None:
         self.reserved_s = 0.0
-        """The silence that the next evaluation has to reserve."""
+        """For how long the next evaluation asks the other nodes to wait without a renewal of the
+        write lease; 0 if it needs no reservation.
+        """
         self.took_s = 0.0
         """How long the latest evaluation took, without the wait for the log after it."""
         self._began_s = self._heard_s = self._silent_s = 0.0
@@ -60,20 +67,21 @@ class Attempts:
 
     @property
     def is_log_late(self) -> bool:
-        """Whether the evaluation was too short to explain the loss of the lease."""
+        """Whether a slow log lost the write lease, since the evaluation was too short to do so."""
         return self.took_s < min(self._silent_s / 2, LONGEST_S)
 
     def note_renewal(self) -> None:
-        """Note that this node has renewed its turn, or could have."""
+        """Note that this node has renewed the write lease, or was free to do so."""
         earlier_s, self._heard_s = self._heard_s, time.monotonic()
         self._silent_s = max(self._silent_s, self._heard_s - earlier_s)
 
     def note_loss(self, *, may_be_long: bool) -> str:
-        """Note that the effect has lost; return why another attempt is futile, if it is."""
+        """Note that the effect has lost a conflict; return why a retry is futile, or else ""."""
         self.note_renewal()
         if self.took_s > LONGEST_S and not may_be_long:
             return f"ran longer than a write lease may last, {LONGEST_S:g} s"
-        # The waiters count from the moment that they saw the turn begin, which may be earlier.
+        # Half the limit counts as a silence, because the waiting nodes measure from when they saw
+        # the turn begin, which may be before the evaluation began.
         if self._silent_s < SILENT_S / 2:
             return ""
         self._losses += 1
@@ -88,7 +96,7 @@ class Attempts:
 
 
 class WriteLease:
-    """One node's dealings with the write lease.
+    """Takes, renews and releases the write lease of a cluster for one node.
 
     Args:
         context: the evaluator's view of the node.
@@ -107,16 +115,18 @@ class WriteLease:
 
     @property
     def is_queued(self) -> bool:
-        """Whether this node has a place in the queue; it must use its turn, or release it."""
+        """Whether this node holds or awaits the write lease; it must use or release its turn."""
         return self._node in self._progress().turns
 
     @property
     def is_taken(self) -> bool:
-        """Whether it is another node's turn."""
+        """Whether another node holds the write lease."""
         return self._progress().turns[:1] not in ((), (self._node,))
 
     async def acquire(self, is_wanted: bool, reserved_s: float = 0.0) -> bool:
-        """Wait until this node may write; return whether the others wait for it.
+        """Wait until this node may write; return whether it holds the write lease.
+
+        It may also write without the lease, if no other node holds it.
 
         Args:
             is_wanted: take the lease even if no node has it.
@@ -136,7 +146,10 @@ class WriteLease:
                 await self._append(effects.wait_entry(self._node))
 
     async def _wait(self, progress: Progress) -> None:
-        """Queue; or wait until the holder has written, and end its turn if it does not."""
+        """Queue for the write lease or, if already queued, wait for the holder's turn to change.
+
+        If the holder neither writes nor renews in time, this ends the holder's turn.
+        """
         if self._node not in progress.turns:
             await self._append(effects.wait_entry(self._node))
             return
@@ -150,7 +163,11 @@ class WriteLease:
             await self._append(effects.end_entry(progress.turn))
 
     def wants_next_turn(self, effect: Effect, called_s: float) -> bool:
-        """Tell whether this node is busy, and another has written since its last commit."""
+        """Tell whether this node should queue for the write lease again with this effect.
+
+        It should if calls follow its commits closely, and another node has written since its last
+        commit.
+        """
         return called_s - self._committed_s < _BUSY_S and effect.base != self._last_id
 
     def note_commit(self, effect: Effect) -> None:
@@ -158,28 +175,31 @@ class WriteLease:
         self._last_id, self._committed_s = effect.id, time.perf_counter()
 
     async def append_and_queue(self, entry: bytes) -> ApplyResult:
-        """Append an effect, and take a place for the next one in the same record."""
+        """Append an effect and, in the same log record, queue for the write lease again."""
         effect, place = map(self._context.append, (entry, effects.wait_entry(self._node)))
-        # The place is awaited too, or the node might get a turn that it does not know of.
+        # The entry that queues is awaited too, or else the node might get a turn that it does not
+        # know of.
         result, _ = await asyncio.gather(effect, place, return_exceptions=True)
         if isinstance(result, BaseException):
             raise result
         return result
 
     async def renew(self) -> None:
-        """Tell the waiting nodes that this one still evaluates."""
-        with suppress(DEngineError):  # then its effect may lose, and is evaluated again
+        """Renew the write lease, which tells the waiting nodes that this node still evaluates."""
+        # After a failed renewal the effect may lose, and the batch is evaluated again.
+        with suppress(DEngineError):
             await self._append(effects.wait_entry(self._node))
 
     async def release(self) -> None:
-        """End this node's turn without an effect."""
+        """Give up the write lease without committing an effect, if this node holds it."""
         if (progress := self._progress()).turns[:1] == (self._node,):
             await self._append(effects.end_entry(progress.turn))
 
     async def pass_on(self, base: bytes) -> bool:
-        """Leave the due timers to another node; return whether one has committed in time.
+        """Leave the due timers to another node; return whether any effect committed in time.
 
-        Postponing them instead would starve them, because a busy node always comes first.
+        Postponing the timers instead would starve them, because a busy node always reaches them
+        first.
         """
         await self.release()
         with suppress(TimeoutError):
