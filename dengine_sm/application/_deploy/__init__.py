@@ -1,6 +1,6 @@
-"""Schema changes: the dry run, the decision when one takes effect, and `plan`.
+"""Deploys schema changes: the dry run, the decision when a change takes effect, and `plan`.
 
-While two releases run, a call from one to the other follows these rules:
+While two releases of an application run, a call from one to the other follows these rules:
 
 - If a result or a rejection has more or fewer fields, the caller ignores them or uses its defaults.
 - A caller that does not have the class of a rejection gets the nearest base class.

@@ -4,7 +4,8 @@ The result is a set of changed rows. A node commits them as one effect, so a dep
 killed has changed nothing. The same rows serve the queries of a process that has not deployed yet,
 and `dengine-sm plan` discards them.
 
-Others may write during the scan. Their effects are noted, and only those rows are checked again.
+Commands may write during the scan. Their effects are noted, and only the rows that they have
+changed are checked again.
 
 Until the commit, a deploy needs memory for each new index (about 300 bytes a row), each converted
 list or set, each table whose keys grow, and up to 256 MiB of converted rows of each indexed table.
@@ -45,12 +46,15 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import STATE, Rows
 
 Report: TypeAlias = Callable[[str, int, int], None]
-"""Is told the name of a field, how many of its rows are checked, and how many it has."""
+"""A progress callback. It gets a field's name, how many of its rows are checked, and their total.
+"""
 
 _UNREAD = frozenset([STATE, NODES, CHECKS, EARLIER_COMMANDS])
-"""No deploy depends on these rows."""
+"""The keys of the rows that no deploy depends on; a change to them needs no new check."""
 _CONVERTED_BYTES = 256 << 20
-"""So much of an indexed table is stored as it was converted for its index; the rest, later."""
+"""How many bytes of a table's rows a deploy stores in converted form, having converted them to
+build an index. The other rows are converted later, in the background.
+"""
 _LONGEST_BACKLOG = 1_000_000
 _REPORTED_ROWS = 1000
 _MOST_PROBLEMS = 1000
@@ -58,9 +62,10 @@ _SHORT_ROUND_S = 0.2
 
 
 def rounds() -> Iterator[None]:
-    """Yield for each check of the rows that have changed during the one before.
+    """Yield once for each round of a deploy's check; a round checks what the last one missed.
 
-    It ends once a round is short, or hardly shorter than the last: others write as fast then.
+    Commands change rows during each round. The rounds end once a round is short, or hardly shorter
+    than the previous round, which means that rows change as fast as they are checked.
     """
     last_s = math.inf
     while True:
@@ -72,39 +77,48 @@ def rounds() -> Iterator[None]:
 
 
 class Rehearsal:
-    """A dry run of one program's deploy, kept current while the state changes; for any thread."""
+    """A dry run of one program's deploy, which is kept current while the state changes.
+
+    Any thread may use it.
+    """
 
     def __init__(self, newest: MachineClass, limits: Limits) -> None:
         self._newest, self._limits = newest, limits
         self.lock = threading.RLock()
-        """Hold it while pinning the rows, so that they are not older than the last ones."""
+        """The lock that a caller holds from taking a read view until `changes` has checked it, so
+        that no view is older than the view that was checked last.
+        """
         self._backlog = 0
-        """About how many keys are noted."""
+        """About how many keys of changed rows were noted since the last check."""
         self._written: deque[tuple[int, int, list[bytes]]] = deque()
         self.checked: Progress | None = None
-        """The position of the last rows."""
+        """The log position of the rows that were checked last; None before the first check."""
         self.has_converted = False
         self._scans: dict[str, _Scan] = {}
         self._last: tuple[Target, Changes] | None = None
 
     def note(self, after: int, index: int, keys: Iterable[bytes]) -> None:
-        """Tell of the entries in `(after, index]`, before their rows are written."""
+        """Note the keys of the rows that the entries in `(after, index]` change.
+
+        Call it before these rows are written, so that a check never sees a change that is not
+        noted.
+        """
         if self._backlog > _LONGEST_BACKLOG and self.lock.acquire(blocking=False):
-            self._written.clear()  # it is not in use; the next use scans again
+            self._written.clear()  # No check is running, and the next check scans all rows again.
             self._backlog = 0
             self.lock.release()
         self._written.append((after, index, noted := [*keys]))
         self._backlog += len(noted)
 
     def note_entries(self, entries: Iterable[Entry]) -> None:
-        """Tell of entries whose rows another process writes."""
+        """Note the keys of the rows that some entries change, if another process applies them."""
         for entry in entries:
             if (keys := keys_in(entry.data)) is not None:
                 self.note(entry.index - 1, entry.index, keys)
 
     @property
     def known_index(self) -> int | None:
-        """The index of the last entry that it has checked or was told of; None before a check."""
+        """The log index up to which entries were checked or noted; None before the first check."""
         if self.checked is None:
             return None
         return max(self.checked.index, self._written[-1][1] if self._written else 0)
@@ -120,7 +134,8 @@ class Rehearsal:
             if last and last[0] == target and written is not None and written <= _UNREAD:
                 self._last = last
                 return last[1]
-            # Taken, so that an interrupted scan is not mistaken for a complete one.
+            # The scans are removed meanwhile, so that an interrupted scan is not mistaken for a
+            # complete one.
             scans, self._scans = {} if written is None else self._scans, {}
             overlay = Overlay(rows)
             try:
@@ -133,7 +148,10 @@ class Rehearsal:
             return overlay.changes
 
     def _written_until(self, rows: Rows) -> set[bytes] | None:
-        """Return the keys that have changed since the last rows; None if they are not all known."""
+        """Return the keys of the rows that have changed between the last check and `rows`.
+
+        It returns None if some entries in between were not noted, so that all rows need a check.
+        """
         reached, keys = self.checked.index if self.checked else -1, set[bytes]()
         self.checked, self._backlog = Progress.unpack(rows.get(STATE)), 0
         index = self.checked.index
@@ -195,13 +213,15 @@ def _refuse_misfits(scans: dict[str, _Scan]) -> None:
 
 
 class _Scan:
-    """What the rows of one dict or table give in the new schema, by the key of each row.
+    """Checks the rows of one dict or table against the new schema, and builds its indexes.
+
+    The results are kept by the key of each row, so that only changed rows need another check.
 
     Args:
-        name: of the field.
-        held: its container.
-        indexes: to build.
-        resorted: the unique ones that may keep their duplicates.
+        name: the name of the field.
+        held: the container of the field.
+        indexes: the names of the indexes to build.
+        resorted: the unique indexes that only change their order, and may keep their duplicates.
     """
 
     def __init__(self, name: str, held: Any, indexes: list[str], resorted: set[str]) -> None:
@@ -211,7 +231,9 @@ class _Scan:
             self._prefix,
             [(one, held._in_force[one].is_unique) for one in indexes],
         ]
-        """Equal for scans that give the same for the same rows."""
+        """The inputs of the scan other than the rows. A scan may continue from an earlier scan only
+        if their inputs are equal.
+        """
         self.unconverted: dict[bytes, str] = {}
         self._unindexed: dict[bytes, str] = {}
         self._builds = {
@@ -261,7 +283,8 @@ class _Scan:
                 self._room -= len(packed)
         if self._builds:
             sort = key[len(self._prefix) :]
-            if sort[0] == 0xFF:  # hashed
+            # The key was too long and is hashed, so its sort key has to be computed.
+            if sort[0] == 0xFF:
                 found = sortable_at(held._keys.stored, held._keys.data_in(packed_key))
                 sort = key_of(found, held._orders[""].values)
             for index, build in self._builds.items():

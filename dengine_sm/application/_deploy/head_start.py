@@ -1,4 +1,4 @@
-"""A head start: the work that a process does for its node while another one still serves."""
+"""A head start: the work that a process does for its node while another process serves."""
 
 from __future__ import annotations
 
@@ -22,29 +22,38 @@ from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._rows import STATE
 
 _READ_S = 30.0
-"""A shared log that has lost entries would be followed for ever."""
+"""The timeout for reading the entries that a head start has missed. Without it, a shared log that
+has lost entries would be followed for ever.
+"""
 _stamp_of = attrgetter("term", "index", "time_ms", "elapsed_ms")
 
 
 class HeadStart:
-    """The check of a deploy on a copy of the state, and that copy if it is in memory.
+    """Checks a deploy on a copy of the state, before this process starts its node.
+
+    The node then takes over the check, and also the copy's rows if they are in memory.
 
     Args:
         newest: the newest class of this program.
-        limits: those of the node.
+        limits: the node's limits on keys, values and sessions.
     """
 
     def __init__(self, newest: MachineClass, limits: Limits) -> None:
         self._newest, self._rehearsal = newest, Rehearsal(newest, limits)
         self._copy: ReadableState | None = None
         self._unconfirmed: Progress | None = None
-        """The position of a check, while the node's log may be another one than its copy had."""
+        """The log position of a check that queries have made, until the node's log is known to have
+        the same entry there. The checked copy may have come from another log.
+        """
 
     @classmethod
     def of_queries(cls, copy: ReadableState) -> HeadStart | None:
-        """Return the check that queries have made on a copy; it may be from long ago."""
+        """Return a head start from the dry run that queries have made on a copy of the state.
+
+        The dry run may be from long ago. The result is None if there is no usable dry run.
+        """
         rehearsal = copy.rehearsal
-        # Queries know no limits, which only a conversion can exceed.
+        # Queries do not know the node's limits on sizes, which only a converted value can exceed.
         if rehearsal is None or rehearsal.checked is None or rehearsal.has_converted:
             return None
         head_start = cls(copy.newest, copy.limits)
@@ -63,7 +72,9 @@ class HeadStart:
             of_peers = schema_agreement.indexes_of(schema_agreement.offers(rows).values())
             target = Target(self._newest.version, declared | of_peers)
             outline = Outline(copy.bind(rows), target)
-        if copy.rehearsal is not None and not outline.versions:  # see `of_queries`
+        # The dry run of earlier queries is reused, unless a new version may convert values: queries
+        # do not check these values against the node's limits on sizes.
+        if copy.rehearsal is not None and not outline.versions:
             self._rehearsal = copy.rehearsal
         if outline.checks_rows:
             copy.keep_rehearsal(self._rehearsal)
@@ -72,14 +83,14 @@ class HeadStart:
         self._copy = copy
 
     def has_rows_for(self, log: CommitLog) -> bool:
-        """Tell whether `fill` has a copy to hand over, after which the log continues."""
+        """Tell whether `fill` has a copy of the state, and the log has the entries after it."""
         if type(self._copy) is not ApplicationState:
             return False
         last = self._copy.progress.last_applied
         return last.index + 1 >= log.first_index and (log.is_shared or last <= log.last_log_id)
 
     def fill(self, machine: Any) -> bool:
-        """Move the copy into an empty machine, if that keeps its rows in memory too."""
+        """Move the copy's rows into an empty machine if both are in memory; return success."""
         copy, state = self._copy, machine.state
         if not (isinstance(copy, ApplicationState) and isinstance(state.store, MemoryEngine)):
             return False
@@ -89,7 +100,11 @@ class HeadStart:
         return True
 
     async def continue_check(self, machine: Any, log: CommitLog) -> None:
-        """Hand the check to a machine, with the entries in between; without them, it restarts."""
+        """Hand the deploy's check over to the node's machine.
+
+        The entries since the check are read from the log, so that only their rows are checked
+        again. If they cannot be read, the node checks all rows.
+        """
         at, last = self._unconfirmed, machine.last_applied().index
         if (known := at.index - 1 if at else self._rehearsal.known_index) is None:
             return
@@ -106,7 +121,7 @@ class HeadStart:
             machine.state.rehearsal, self._copy = self._rehearsal, None
 
     def _note(self, entries: Sequence[Entry]) -> None:
-        """Tell the check of entries that a stored state has, and the copy did not have."""
+        """Tell the deploy's check about entries that were committed after the checked copy."""
         self._rehearsal.note_entries(entries)
         if (at := self._unconfirmed) and _stamp_of(at) in map(_stamp_of, entries):
             self._unconfirmed = None

@@ -13,7 +13,10 @@ from dengine_sm.application._containers.table_reader import sort_key_in
 
 
 class IndexBuild:
-    """Collects the entries of all rows until `load`; after that, a change takes logarithmic time.
+    """Builds the tree of one new index in memory, for a deploy.
+
+    It collects the index entries of all rows until `load` builds the tree. After that, changing a
+    row's entries takes logarithmic time.
 
     Args:
         is_unique: whether to look for duplicates.
@@ -22,25 +25,27 @@ class IndexBuild:
     def __init__(self, *, is_unique: bool) -> None:
         self._is_unique = is_unique
         self._entries: dict[bytes, tuple[bytes, ...]] = {}
-        """By the key of their row."""
+        """The index entries of each row, by the key of the row."""
         self._exempt: set[bytes] = set()
-        """The values that several rows may have, because a part of them is None."""
+        """The indexed values that may repeat in a unique index, because they contain a None."""
         self._suspects: set[bytes] = set()
-        """The values that have had a second row, or may have had."""
+        """The indexed values that may be in more than one row; `duplicates` checks only these."""
         self.pages: Changes = {}
-        """The rows of the tree, without its prefix."""
+        """The pages of the index's tree as rows, whose keys still lack the tree's prefix."""
         self._tree: Tree | None = None
 
     def exempt(self, value: bytes) -> None:
-        """Let several rows have a value."""
+        """Allow several rows to have an indexed value, although the index is unique."""
         if self._is_unique:
             self._exempt.add(value)
 
     def put(self, key: bytes, entries: tuple[bytes, ...]) -> None:
-        """Set the entries of a row."""
+        """Set the index entries of the row with a key; an empty tuple removes them."""
         if self._tree is not None and entries != self._entries.get(key, ()):
             for entry in self._entries.pop(key, ()):
-                self._tree.erase(entry)  # a purge may come before the deploy
+                # `erase` leaves no trace of the entry in the tree, because a purge may come before
+                # the deploy.
+                self._tree.erase(entry)
             if entries:
                 self._tree.add(*entries)
             if self._is_unique:
@@ -49,7 +54,7 @@ class IndexBuild:
             self._entries[key] = entries
 
     def load(self) -> None:
-        """Build the tree. No step holds the interpreter lock for long, so the node goes on."""
+        """Build the tree, in steps that hold the GIL only briefly, so the node keeps running."""
         entries: list[bytes] = []
         for part in sorted_parts(chain.from_iterable(self._entries.values())):
             entries += part
@@ -62,7 +67,7 @@ class IndexBuild:
         self._tree.load(entries)
 
     def duplicates(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the sort key of each row that repeats a value, and that of the first with it."""
+        """Yield two sort keys for each duplicate: its row's, and the first row's with its value."""
         assert self._tree is not None
         for value in sorted(self._suspects):
             rows = map(sort_key_in, () if value in self._exempt else self._walk(value))
@@ -79,5 +84,5 @@ class IndexBuild:
 
 
 def _value_in(entry: bytes) -> bytes:
-    """Return the sort key of the indexed fields."""
+    """Return the part of an index entry that encodes the indexed value, without the row's key."""
     return entry[: -2 - int.from_bytes(entry[-2:], "big")]

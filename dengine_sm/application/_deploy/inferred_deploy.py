@@ -1,8 +1,9 @@
-"""Frozen: when a process of `connect` that has not called `serve()` deploys its code.
+"""Decides when a process of `connect` that has not called `serve()` deploys its code.
 
-Released programs rely on these rules, so they stay as they are, and get no new one. Such a process
-may be a script that only reads. It deploys with the first command of a process that has its code;
-if the deploy can be rolled back, also when a timer is due or a schedule is new.
+These rules are frozen: released programs rely on them, so none is changed or added. A process that
+does not serve may be a script that only reads. It deploys with the first command from any process
+that has its code. If the deploy can be rolled back, it also deploys when a timer is due or a
+schedule is new.
 """
 
 from __future__ import annotations
@@ -30,16 +31,17 @@ DeployEvent: TypeAlias = (
     Literal["started_outdated", "started_with_drops", "up_to_date"]
     | Literal["deploy_possible", "deploy_needed", "timer_due", "loss_possible"]
 )
-"""The events that the election of `connect` needs to know; it defines their meaning."""
+"""The events of a deploy that are reported to the election of `connect`, which defines them."""
 
 
 class InferredDeploy:
-    """Asks the election of `connect` whether one run of a node may deploy.
+    """Asks the election of `connect` whether this node may deploy its code.
 
     Args:
-        deploys_on: reports an event; None for a `Node`, which always may.
+        deploys_on: reports an event, and tells whether to deploy; None for a `Node`, which may
+            always deploy.
         peers: the other nodes of a cluster.
-        schedules: those that this code declares.
+        schedules: the schedules that this code declares.
     """
 
     def __init__(
@@ -51,12 +53,17 @@ class InferredDeploy:
         self._deploys_on, self._peers, self._schedules = deploys_on, peers, schedules
         self._has_warned = False
         self.is_commanded = deploys_on is None
-        """False while the host may be a script that only reads."""
+        """Whether this code is known to be used for commands; False while the primary worker may be
+        a script that only reads.
+        """
         self.look_s = math.inf
-        """When to ask the election again; never, once everything is deployed."""
+        """The monotonic time at which to ask the election again; infinite once all is deployed."""
 
     def may_deploy(self, *, is_needed: bool) -> bool:
-        """Tell whether a request may deploy; refuse one that needs a deploy which is not due."""
+        """Tell whether a request may trigger the deploy.
+
+        If the request needs the deploy and the election refuses, this raises `NotRunningError`.
+        """
         event: DeployEvent = "deploy_needed" if is_needed else "deploy_possible"
         if not is_needed and self._yields_to_peers():
             return False
@@ -73,7 +80,7 @@ class InferredDeploy:
         Args:
             is_due: whether a timer is due.
             stored: the schedules in effect.
-            due: the changes of the schema that the other nodes allow, if any.
+            due: the schema changes that the other nodes allow now, or None.
         """
         assert self._deploys_on is not None
         is_pending = due is not None or stored != self._schedules
@@ -97,7 +104,10 @@ class InferredDeploy:
         return False
 
     def _yields_to_peers(self) -> bool:
-        """Tell whether this may be a script that only reads, while other nodes run the service."""
+        """Tell whether to leave the deploy undone, because other nodes run the service.
+
+        That is so if they have another schema, and this process may be a script that only reads.
+        """
         if self._deploys_on is None or not self._peers.have_other_schema():
             return False
         return not self._deploys_on("loss_possible")  # no process has sent a command

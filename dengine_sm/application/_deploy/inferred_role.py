@@ -1,6 +1,6 @@
-"""Frozen: whether the code of one node is the service; `inferred_service.py` has the rules.
+"""Decides whether the code of one node is the service; `inferred_service.py` has the rules.
 
-Released programs rely on them, so they stay as they are, and get no new one.
+The rules are frozen: released programs rely on them, so none is changed or added.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ _JOBS_WAIT = (
 
 
 class LocalProcesses(Protocol):
-    """The processes that share a node through `connect`, as far as its role depends on them."""
+    """The processes that share a node through `connect`, which decide if it is the service."""
 
     @property
     def process(self) -> Process:
-        """The one that hosts the node."""
+        """The process that is the primary worker."""
         ...
 
     def other_processes(self) -> Sequence[Process]:
-        """Return the other live ones that can host."""
+        """Return the other live processes that could become the primary worker."""
         ...
 
     def note_claim(self, claim: Claim) -> None:
-        """Learn what the host is. It leaves the node to a process with a higher standing."""
+        """Learn the primary worker's service rank; it steps down for a process of higher rank."""
         ...
 
 
@@ -46,17 +46,19 @@ class Claim(NamedTuple):
     has_commanded: bool
     """Whether a process with this code has sent a command."""
     is_known: bool = False
-    """Whether it is the service, and has sent a command itself or is a recorded program."""
+    """Whether the node is the service, and its process has itself sent a command or belongs to a
+    program that the row `SERVICE` lists.
+    """
     is_alone: bool = False
     """Whether no other service is live."""
 
 
 class Role:
-    """The standing of one run of a node.
+    """Decides whether a running node is the service, and remembers its last committed claim.
 
     Args:
-        node: its name; empty if it is alone.
-        machine: its newest class.
+        node: the name of the node; empty if it is not in a cluster.
+        machine: the newest class of this program.
         schema: the digest of that class's schema.
         processes: None for a `Node`, which is always the service.
     """
@@ -89,17 +91,18 @@ class Role:
     def claim(
         self, row: bytes | None, nodes: Mapping[str, Offer], *, is_new: bool, has_jobs: bool
     ) -> Claim:
-        """Decide what this node is now.
+        """Decide this node's present service rank, and what the row `SERVICE` should record.
 
         Args:
             row: the row `SERVICE`.
             nodes: the other live nodes.
-            is_new: whether this node begins the data.
+            is_new: whether this node creates the state.
             has_jobs: whether this node has seen timers, tasks or commands of clients.
         """
         service = self.recorded(row)
         if self._processes is None and not (self._node or row):
-            return Claim(Standing.SERVICE, service, True, True)  # nothing shares its directory
+            # A lone `Node` shares its directory with no other process.
+            return Claim(Standing.SERVICE, service, True, True)
         own, local = self._local()
         commanders = [
             one
@@ -130,29 +133,29 @@ class Role:
         return Claim(Standing.SERVICE, service, has_commanded, is_known, is_alone)
 
     def _local(self) -> tuple[Process, Sequence[Process]]:
-        """Return this process and, until it has sent a command, the others."""
+        """Return this process and the other local processes; no others once it sent a command."""
         if self._processes is None:
             return self.own(), ()
         own = self._processes.process
         return own, () if own.has_commanded else self._processes.other_processes()
 
     def is_changed_by(self, claim: Claim, row: bytes | None) -> bool:
-        """Tell whether a claim has to be committed."""
+        """Tell whether a claim has to be committed, since it differs from the last claim or row."""
         return claim[:4] != self.claimed._replace(service=self.recorded(row))[:4]
 
     def adopt(self, claim: Claim) -> None:
-        """Act on a claim that is committed, or that has changed nothing."""
+        """Make a claim the present one, once it is committed or turns out to need no commit."""
         self.claimed = claim
         if self._processes is not None:
             self._processes.note_claim(claim)
 
     def warn_of_jobs(self) -> None:
-        """Say that the jobs wait, if this node is a reader and no service is live."""
+        """Warn that timers and tasks wait, if this node only reads and no service is live."""
         if self.claimed.standing is Standing.READER and self.claimed.is_alone:
             warn_once("dengine_sm.application", _JOBS_WAIT, self._edits(self.claimed.service))
 
     def warn_if_replacing(self, row: bytes | None, claim: Claim) -> None:
-        """Warn if a claim puts the code of a mere script in the place of a declared service's."""
+        """Warn if a claim replaces a declared service's code by that of an undeclared process."""
         earlier, own = self.recorded(row), self.own()
         is_replaced = claim.service.has_code_of(own) and not earlier.has_code_of(own)
         if self._processes and is_replaced and earlier.is_declared and not own.is_declared:

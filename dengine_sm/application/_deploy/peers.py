@@ -18,7 +18,9 @@ from dengine_sm.errors import DEngineError
 
 POLL_S = 0.5
 _GONE_S = 3.0
-"""After an outage of the log, live nodes need a moment to become members again."""
+"""How long a node has to be missing from the log's members to count as killed. After an outage of
+the log, live nodes need a moment to become members again.
+"""
 
 
 class _SupportsMembers(Protocol):
@@ -28,7 +30,9 @@ class _SupportsMembers(Protocol):
 
 
 class Peers:
-    """The other nodes, as the node of a context sees them; a lone node has none.
+    """Tracks the code that the other nodes of a cluster offer, and whether they still run.
+
+    A lone node has no peers.
 
     Args:
         context: the evaluator's view of the node.
@@ -40,13 +44,16 @@ class Peers:
         self._row: bytes | None = None
         self.offers: dict[str, Offer] = {}
         self.other_code: dict[str, Offer] = {}
-        """The offers that differ from this node's."""
+        """The offers of the nodes whose schema, schedules or commands differ from this node's."""
         self.gone: set[str] = set()
         """The nodes with other code that the log no longer has as members."""
         self._watching: asyncio.Task[None] | None = None
 
     def update(self, state: ApplicationState, own: Offer) -> bool:
-        """Read the offers; return whether other code has left, or this node's offer is missing."""
+        """Read the other nodes' offers from the state; return whether this node must offer again.
+
+        It must if a node with other code has left, or if its own offer is missing.
+        """
         if state.watched[NODES] is self._row and own is self._own:
             return False
         self._row, self._own, before = state.watched[NODES], own, self.other_code
@@ -63,7 +70,10 @@ class Peers:
         return not is_listed or bool(before.keys() - self.other_code.keys())
 
     async def _watch(self, log: _SupportsMembers) -> None:
-        """Find the nodes that were killed. Those with this node's code hold nothing up."""
+        """Keep `gone` up to date with the nodes that have other code and were killed.
+
+        Nodes with this node's code are not watched, because they hold up no deploy.
+        """
         absent_since: dict[str, float] = {}
         while self.other_code:
             members: Set[str] = set()
@@ -78,7 +88,7 @@ class Peers:
         self.gone = set()
 
     async def has_service(self, state: ApplicationState) -> bool:
-        """Tell whether a node that runs timers follows the log; a visitor makes no offer."""
+        """Tell whether a node that runs timers follows the log; temporary nodes do not count."""
         offers = schema_agreement.offers(state.rows)
         offering = {name for name, one in offers.items() if one.runs_jobs}
         return bool(offering and (self._log is None or offering & await self._log.members()))
@@ -88,7 +98,7 @@ class Peers:
         return any(map(self._own.has_other_schema, self.other_code.values()))
 
     def could_run(self, signatures: Collection[bytes]) -> bool:
-        """Tell whether another node may be able to run a timer that this one has to postpone."""
+        """Tell whether another node may be able to run a timer that this node has to postpone."""
         return any(
             id in one.commands
             and (id not in self._own.commands or one.versions != self._own.versions)

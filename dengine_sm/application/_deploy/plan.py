@@ -20,22 +20,22 @@ from dengine_sm.storage._rows import Rows
 
 @attrs.define
 class Plan:
-    """The outcome of a deploy."""
+    """What deploying a program would change, and what would prevent the deploy."""
 
     changes: list[Change] = attrs.field(factory=list)
     problems: list[str] = attrs.field(factory=list)
-    """Why the code would not start."""
+    """The reasons why the new code would not start."""
     unknown: list[str] = attrs.field(factory=list)
-    """For a rollback: the fields that newer code has extended, whose data stays."""
+    """The fields that newer code has extended, if the deploy is a rollback; their data stays."""
     warnings: list[str] = attrs.field(factory=list)
     can_roll_back: bool = True
-    """Whether the code in force would still run afterwards."""
+    """Whether the code that is now deployed would still run after this deploy."""
     waiting: list[Change] = attrs.field(factory=list)
     """The changes that wait until the nodes of a cluster that have other code have stopped."""
 
 
 def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) -> Plan:
-    """Take each step of a start and a deploy, on an overlay."""
+    """Return the plan of a deploy, by running a node's start and the deploy on an overlay."""
     plan, target = Plan(), Target(newest.version)
     if rows.get(SCHEMA) is None:
         return plan
@@ -87,6 +87,6 @@ def _waiting_tasks(newest: MachineClass, rows: Rows) -> list[str]:
             stored_call(stored, signatures, newest)
         except MissingTaskError as exc:
             reasons[stored[2]] = f"{exc}; the task waits for other code"
-        except Exception as exc:  # of importing its module
+        except Exception as exc:  # Importing the task's module may raise anything.
             reasons[stored[2]] = f"the task {stored[2]} fails: {type(exc).__name__}: {exc}"
     return [*reasons.values()]

@@ -1,9 +1,10 @@
 """Shows how far a deploy has checked the rows.
 
-The other nodes of a cluster read it in the row `CHECKS`, which has `{node: [time, progress]}`.
+The other nodes of a cluster read the progress in the row `CHECKS`, which has
+`{node: [time, progress]}`.
 
-The status shows it after a second. In JSON, each item has `field`, `checked` and `rows`, and the
-`node` of a cluster or the `process` on this host.
+The status shows the progress after a second. In JSON, each item has `field`, `checked` and `rows`,
+and the `node` of a cluster or the `process` on this host.
 """
 
 from __future__ import annotations
@@ -20,13 +21,16 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 SHOW_S = 1.0
-"""The progress is shown this often, so a short check shows none."""
+"""The interval at which a deploy's check shows its progress; a shorter check shows none."""
 
 logger = logging.getLogger("dengine_sm.application")
 
 
 class CheckProgress:
-    """The `Report` of one check. The checking thread calls it, and any thread may read it."""
+    """Receives the progress of a deploy's check of the rows, and logs it.
+
+    The checking thread calls it as a `Report`, and any thread may read `latest`.
+    """
 
     def __init__(self) -> None:
         self._log = ProgressLog(logger)
@@ -39,7 +43,10 @@ class CheckProgress:
 
 
 def record(rows: Overlay, node: str, progress: dict[str, Any] | None, elapsed_ms: int) -> None:
-    """Store or remove the progress of a node, and forget that of silent ones."""
+    """Store how far a node has checked the rows for a deploy, or remove that record for None.
+
+    The records of other nodes are removed once they are a minute old.
+    """
     stored = layout.read(rows, CHECKS, {})
     kept = {name: one for name, one in stored.items() if one[0] + ANNOUNCE_MS > elapsed_ms}
     kept.pop(node, None)
@@ -50,5 +57,5 @@ def record(rows: Overlay, node: str, progress: dict[str, Any] | None, elapsed_ms
 
 
 def recorded(rows: Rows) -> list[dict[str, Any]]:
-    """Return the progress of each node; one that was killed may still be among them."""
+    """Return the progress of each node's deploy check; a killed node may still be listed."""
     return [{**one[1], "node": name} for name, one in layout.read(rows, CHECKS, {}).items()]
