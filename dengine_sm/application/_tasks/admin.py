@@ -35,7 +35,7 @@ KINDS, ACTIONS = ("tasks", "timers"), ("retry", "cancel")
 _PAGE_ITEMS = 100
 _MOST_POSITIONS = 10_000
 _AMONG_CRASHED = "crashed "
-"""Begins a cursor that has a position among the crashed timers."""
+"""The prefix of a page cursor whose position is among the crashed timers."""
 _DELETED = "was deleted when it failed, since 0.4.0 kept no arguments; 'cancel' dismisses it"
 _NEEDS_CODE = "cannot run on the service's code ({}); start code that can run it, or cancel it"
 
@@ -61,7 +61,11 @@ def _next_attempt(scope: Scope, key: Any) -> Json:
 
 
 def _timers_page(scope: Scope, after: str) -> tuple[list[Json], str | None]:
-    """List the timers that 0.4.0 has deleted, then the crashed ones, then the others."""
+    """Return a page of timers, and the cursor of the next page.
+
+    First come the failed timers that release 0.4.0 has deleted, then the crashed timers, and then
+    all other timers.
+    """
     timers, failures = scope.timers, failed_timers.failures_in(scope.rows)
     shown = [
         {"id": str(number), "name": one.name, "arguments": {}} | _ended(scope, one, _DELETED)
@@ -86,14 +90,18 @@ def _timers_page(scope: Scope, after: str) -> tuple[list[Json], str | None]:
 
 
 def _retry_check(scope: Scope) -> Callable[[bytes], str]:
-    """Return what tells why the crashed timers with a signature cannot be retried, if so."""
+    """Return a function that tells why the crashed timers of a signature cannot be retried.
+
+    The function takes the signature's id, and returns "" if they can be retried.
+    """
     cls, crashed = scope.binding.cls, scope.timers.crashed
 
     @cache
     def problem_of(id: bytes) -> str:
         if cls.operations:
             problem = why_not_runnable(cls, crashed.signature(id))
-        else:  # a stand-in for the class
+        # A tool's stand-in for the class has no commands, so the reason that a node stored is used.
+        else:
             problem = crashed.noted_problem(id)
         return problem and _NEEDS_CODE.format(problem)
 
@@ -127,7 +135,8 @@ def _timer(
 ) -> Json:
     signature = scope.timers.signatures[decode_prefix(timer[2])[3]]
     shown, can_run = _call(scope, number, timer[2], signature)
-    can_run |= not scope.binding.cls.operations  # a stand-in for the class cannot tell
+    # A tool's stand-in for the class has no commands, and cannot tell.
+    can_run |= not scope.binding.cls.operations
     state = "failed" if failure else "pending" if can_run else "waiting"
     shown["state"] = "parked" if number in scope.timers.parked else state
     shown |= {"due": _time(scope, *timer[:2]), "schedule": schedule and str(schedule)}
@@ -164,7 +173,10 @@ def pending_in(rows: Rows) -> dict[str, list[Json]]:
 
 
 def cancelling(rows: Rows, ids: Sequence[str]) -> EntryBlock:
-    """Return an entry to follow some rows, which cancels timers; raise ValueError if it cannot."""
+    """Return a log entry that cancels some timers, to be applied next to the given rows.
+
+    It raises ValueError if a timer cannot be cancelled.
+    """
     overlay, progress = Overlay(rows), Progress.unpack(rows.get(STATE))
     if problems := _change_timers(overlay, "cancel", [*ids], {}):
         raise ValueError("; ".join(problems))
@@ -175,12 +187,15 @@ def cancelling(rows: Rows, ids: Sequence[str]) -> EntryBlock:
 
 
 def order(kind: str, action: str, ids: Sequence[str]) -> bytes:
-    """Return the request for `execute`."""
+    """Encode an operator's request to retry or cancel tasks or timers, for `execute`."""
     return ORDER + encode([kind, action, [*dict.fromkeys(ids)]])
 
 
 def execute(scope: Scope, request: bytes) -> tuple[bool, bytes | None]:
-    """Retry or cancel all that a request names; or none, and answer why."""
+    """Retry or cancel all tasks or timers that an operator's request names.
+
+    If any of them cannot be changed, none is, and the answer gives the reasons.
+    """
     kind, action, ids = decode_prefix(request[len(ORDER) :])
     if kind == "tasks":
         problems = _change_tasks(scope, action, ids)
@@ -241,5 +256,6 @@ def _change_timers(
         elif number in timers.parked:
             timers.resume(number)
         else:
-            timers[number] = 0, 0, timers[number][2]  # due at once; its run sets the next time
+            # The periodic timer is due at once, and its run sets the next time.
+            timers[number] = 0, 0, timers[number][2]
     return problems

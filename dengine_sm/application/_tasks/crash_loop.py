@@ -1,11 +1,13 @@
-"""Finds the task that kills its process, among those that run beside it.
+"""Finds the task that kills its process, among the tasks that run at the same time.
 
-A task that runs counts as a death in advance, and its outcome takes that back. A lone node notes
-this in a file. A node of a cluster may lose its disk, so it commits the note with its reports.
+Before a task runs, it is charged with one death of the process, and its outcome takes that back. A
+lone node notes these counts in a file. A node of a cluster may lose its disk, so it commits the
+counts with its reports of outcomes.
 
 A commit before every task would cost too much. But a crash makes the next runner take the lease,
-which is a commit anyway. So a runner announces only the tasks that it finds when it takes the
-lease, and those that have a death. The first crash of a task may therefore go uncounted.
+which is a commit anyway. So a runner commits a count in advance only for the tasks that are due
+when it takes the lease, and for the tasks during which a process has died before. The first crash
+of a task may therefore go uncounted.
 """
 
 from __future__ import annotations
@@ -20,33 +22,40 @@ from typing import Any
 from dengine_sm._base.codec import encode, split_first
 
 ALONE_AFTER, PARKED_AFTER = 2, 3
-"""Deaths of the process during a task. One may be a deploy's, so it changes nothing."""
+"""After how many deaths of the process during a task the task runs alone, and is quarantined. A
+single death changes nothing, because a deploy may have caused it.
+"""
 
 
 class TaskNote:
-    """The list of `[key, deaths, code]` of each task.
+    """Counts how often the process has died during each task, as a list of `[key, deaths, code]`.
 
-    The file is not synced: it has to outlive only a killed process, and losing it costs more
-    attempts. The caller lets one thread at a time change the note. Changes reach the file with
-    `flush`, which any thread may call, so that one write serves all changes since the last.
+    A lone node keeps the list in a file. The file is not synced: it has to outlive only a killed
+    process, and losing it costs more attempts. The caller lets one thread at a time change the
+    note. Changes reach the file with `flush`, which any thread may call, so that one write serves
+    all changes since the last write.
 
     Args:
-        path: of the file; None if the note is kept in the log.
+        path: the path of the file; None if the note is kept in the log.
     """
 
     def __init__(self, path: Path | None) -> None:
         self._path, self._fd = path, -1
         self.deaths: dict[Any, tuple[int, int]] = {}
-        """How often the process has died during each unfinished task, and with which code."""
+        """For each unfinished task's key: how often the process has died during the task, and the
+        digest of the task's code at that time.
+        """
         self._encoded: dict[Any, bytes] = {}
-        """The items of the file by their keys; a task that has begun has one more death here."""
+        """The encoded items of the file, by task key. A running task counts one more death here, in
+        case the process dies.
+        """
         self._is_changed, self._writing = False, threading.Lock()
         if path is not None:
             with suppress(OSError, ValueError, TypeError):
                 self.load(split_first(path.read_bytes())[0])
 
     def load(self, noted: Iterable[Sequence[Any]]) -> None:
-        """Continue from an earlier runner's note."""
+        """Replace the counts of deaths by those that an earlier task runner has noted."""
         self.deaths = {
             key if type(key) is int else tuple(key): (int(count), int(code))
             for key, count, code in noted
@@ -57,7 +66,10 @@ class TaskNote:
         self._encoded = {key: encode([key, *one]) for key, one in self.deaths.items()}
 
     def listed(self, running: Mapping[Any, int]) -> list[list[Any]]:
-        """Return the note, given the code of each task that counts as running."""
+        """Return `[key, deaths, code]` for each task, with one more death for each running task.
+
+        `running` has the code digest of each task that counts as running, by its key.
+        """
         counted = {k: (self.deaths.get(k, (0, 0))[0] + 1, code) for k, code in running.items()}
         return [[k if type(k) is int else [*k], *one] for k, one in (self.deaths | counted).items()]
 
@@ -75,10 +87,14 @@ class TaskNote:
 
     def flush(self) -> None:
         """Return when the file has all changes that were made before this call."""
-        with self._writing:  # also without a change: another thread may be writing ours
+        # The lock is taken even if nothing is marked as changed, because another thread may still
+        # be writing this caller's change.
+        with self._writing:
             if self._is_changed and self._path is not None:
-                self._is_changed = False  # before the copy, so that no later change is missed
-                # This is a CBOR array of indefinite length. The rest of a longer one is not read.
+                # The flag is cleared before the copy, so that no later change is missed.
+                self._is_changed = False
+                # This is a CBOR array of indefinite length, so leftovers of a longer array in the
+                # file are not read.
                 data = b"".join([b"\x9f", *self._encoded.copy().values(), b"\xff"])
                 with suppress(OSError):
                     if self._fd < 0:
@@ -86,7 +102,7 @@ class TaskNote:
                     os.pwrite(self._fd, data, 0)
 
     def close(self) -> None:
-        """Note that the node stops in order, whatever runs on."""
+        """Close the file at an orderly stop, without counting a death for tasks that still run."""
         with self._writing:
             self._encode_deaths()
             self._is_changed |= self._fd >= 0

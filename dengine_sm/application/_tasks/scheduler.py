@@ -40,11 +40,18 @@ _READ_AHEAD = 256
 _POLL_S = 0.5
 _FINISH_S = 2.0
 _DRAIN_S, _ABSTAIN_S, _HAND_OVER_S = 2.0, 3 * _POLL_S, 20.0
-"""To hand the lease over, a node lets its attempts end, then leaves it alone; and repeats that."""
+"""The timings of handing the task lease to a node that may have the code for waiting tasks. The
+holder lets its attempts end for up to `_DRAIN_S`, does not take the lease for `_ABSTAIN_S`, and
+tries again after `_HAND_OVER_S`.
+"""
 _OVERDUE_MS = LEASE_MS * 2 // 5
-"""With so little of its lease left, a holder that runs tasks would have renewed it."""
+"""If less than this is left of another node's task lease, its renewal is overdue: a holder that
+runs tasks would have renewed it by then.
+"""
 _RECOVERY_S = 10.0
-"""After an outage of the log, the holder has so long to reconnect and renew; see STORE-12."""
+"""How long the holder of the task lease has, after an outage of the log, to reconnect and renew the
+lease; see STORE-12.
+"""
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -57,10 +64,13 @@ class _SupportsProbe(Protocol):
 
 
 class TaskRunner:
-    """The runner of one node. In a cluster, the node with a lease in the state runs all tasks.
+    """Runs the stored tasks for one node, and commits their outcomes.
+
+    In a cluster, one node runs all tasks: the holder of the task lease, which is stored in the
+    state.
 
     Args:
-        context: the same that the node's evaluator has.
+        context: the evaluator's view of the node.
         commit: evaluates and commits a request of the node's own.
     """
 
@@ -78,27 +88,39 @@ class TaskRunner:
         self._defined = defined_tasks()
         self._next_new = 0
         self._retries: list[tuple[Any, list[Any]]] = []
-        """The quarantined task that the next report announces, if any."""
+        """The quarantined task, if any, whose retry begins after the next report has committed its
+        back-off.
+        """
         self._traces: dict[Any, tracing.Carrier] = {}
         """The trace contexts of the tasks that are about to begin, by their keys."""
         self._is_finishing = self._has_tasks = False
         self._finish_s = math.inf
         self._has_lease = False
-        """Whether this run took the lease last; an earlier run may have had the same name."""
+        """Whether this process took the task lease last. The holder's name does not show that,
+        because an earlier process may have had the same node name.
+        """
         self._inherited: set[Any] = set()
-        """The tasks that were due when this node took the lease; one may have ended its holder."""
+        """The keys of the tasks that were due when this node took the task lease. One of them may
+        have killed the previous holder.
+        """
         self._announced: dict[Any, int] = {}
-        """The code of each task that the log counts as running, or will after the next report."""
+        """The code digest of each task that the log counts as running, or will count after the next
+        report, by task key.
+        """
         self._gives_up = False
         self._hand_over_s, self._abstain_s = math.inf, 0.0
-        """From when this node tries to hand the lease over, and until when it takes none."""
+        """The monotonic times from which this node tries to hand the task lease over, and until
+        which it does not take the lease.
+        """
         self._log = offered(context, _SupportsProbe)
         self._may_take_over = False
         self._replaces_ms = -1
-        """The end of the lease that the next report replaces, if it takes one."""
+        """The end time of the task lease that the next report replaces; -1 if it takes no lease."""
         self._attended_s = time.monotonic()
         self._grace_s = 0.0
-        """Until when the lease stays with another node, because the log was out of reach."""
+        """The monotonic time until which this node leaves the task lease to its holder, because the
+        log was out of reach.
+        """
 
     async def run(self) -> None:
         """Start tasks as they become due, until it is cancelled."""
@@ -124,7 +146,11 @@ class TaskRunner:
             self._attempts.close()
 
     async def _pause(self) -> None:
-        """Wait for work. With no task, only a state that is replaced brings some unannounced."""
+        """Wait until woken, or until the next poll.
+
+        Without tasks it polls less often. A commit that adds a task wakes the runner, so only a
+        rebuilt state can bring tasks unnoticed.
+        """
         pause_s = until_tick(_POLL_S * (1 if self._has_tasks or self._attempts.keys else 4))
         timer = asyncio.get_running_loop().call_later(pause_s, self._wake.set)
         await self._wake.wait()
@@ -142,7 +168,7 @@ class TaskRunner:
             return next((float(key[0]) for key, _ in later), math.inf)
 
     async def finish(self) -> None:
-        """Give the tasks that have begun a moment to end, so that a restart repeats few."""
+        """Give running tasks a moment to end, so that a restart has to repeat few of them."""
         if not self._is_finishing:  # a repeated call grants no more time
             self._is_finishing, self._finish_s = True, time.monotonic() + _FINISH_S
         self._is_idle.clear()
@@ -151,14 +177,18 @@ class TaskRunner:
             async with asyncio.timeout(self._finish_s - time.monotonic()):
                 await self._is_idle.wait()
         if self._has_lease and (self._announced or self._lease()[1] > self._context.stamp()[1]):
-            # An orderly stop is no death. The lease stays while a task may still be running.
+            # An orderly stop must not count as a death during the running tasks. The node keeps the
+            # lease while a task may still be running.
             self._announced.clear()
             self._gives_up = not self._attempts.keys
             with suppress(DEngineError):
                 await self._commit(self._request([]))
 
     def _set_missing_aside(self) -> None:
-        """Skip the tasks that this program lacks, until it imports more. They hold no lease."""
+        """Set aside the tasks whose functions this program lacks, until it defines more tasks.
+
+        The node does not keep the task lease for them, so that another node can try them.
+        """
         attempts = self._attempts
         for key in [*attempts.missing]:
             self._waiting[key], reason = attempts.missing.pop(key)
@@ -173,7 +203,7 @@ class TaskRunner:
             self._waiting.clear()
 
     async def _watch_holder(self) -> None:
-        """Decide whether another node's lease may be taken when it has expired.
+        """Decide whether this node may take another node's task lease once that has expired.
 
         A holder cannot renew its lease during an outage of the log, so its silence counts only
         while this node reaches the log.
@@ -193,7 +223,11 @@ class TaskRunner:
             self._may_take_over = has_recovered and time.monotonic() >= self._grace_s
 
     async def _watch_service(self) -> None:
-        """Notice that the service runs no tasks, as with `run_tasks = false`; see `Role.claim`."""
+        """On a node that is not the service, notice when no node runs the due tasks.
+
+        That happens with `run_tasks = false`. This node may then become the service; see
+        `Role.claim`.
+        """
         state: ApplicationState = self._context.machine().state
         is_waiting = not state.runs_jobs and state.has_tasks() and bool(self._context.node)
         is_waiting = is_waiting and self._lease()[1] < self._now_ms() and self._has_due()
@@ -214,17 +248,23 @@ class TaskRunner:
         return max(self._context.stamp()[1], state.progress.elapsed_ms)
 
     def _start_due(self) -> bool:
-        """Start what this node may run; return whether it has to report, as for the lease."""
+        """Start the due tasks that this node may run; return whether it has to commit a report.
+
+        A report takes, renews or gives up the task lease, or records the tasks that are about to
+        run.
+        """
         state: ApplicationState = self._context.machine().state
         state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
-        self._attempts.metrics = state.metrics  # a rebuild replaces the state
+        # These are set each time, because a rebuild replaces the state.
+        self._attempts.metrics = state.metrics
         self._has_tasks = state.has_tasks()
         if self._is_finishing or not (self._has_tasks and (state.runs_jobs or self._has_lease)):
             return False
         now_ms = self._now_ms()
         with state.pinned() as view, engine_errors(state.directory, "read"):
             tasks = Tasks(Overlay(view))
-            if (header := view.get(TASK_SIGNATURES)) != self._signatures:  # they only grow
+            # Signatures are only added, so an unchanged header means that none is new.
+            if (header := view.get(TASK_SIGNATURES)) != self._signatures:
                 self._signatures, self._attempts.signatures = header, tasks.signatures()
             due = [*islice(self._due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))]
             retries, (holder, until_ms) = tasks.due_in_quarantine(now_ms), tasks.runner()
@@ -250,7 +290,9 @@ class TaskRunner:
             if node and key not in self._announced and self._needs_announcement(key):
                 break
             self._attempts.add(key, stored, self._traces.get(key, {}))
-            if type(key) is int and not has_suspects:  # these run out of order
+            # Tasks that may have killed the process run out of order, so they do not move this
+            # position.
+            if type(key) is int and not has_suspects:
                 self._next_new = key + 1
         if retries and not has_suspects and "parked" not in map(state_of, self._attempts.keys):
             self._retries = retries
@@ -261,7 +303,10 @@ class TaskRunner:
         return renews or self._attempts.note(self._announced) != noted
 
     def _without_suspects(self, tasks: Tasks, due: _Due) -> tuple[_Due, bool]:
-        """Return the tasks that may begin, and whether that is limited because one runs alone."""
+        """Return the tasks that may begin, and whether any task is suspected of killing a process.
+
+        A suspected task runs alone, so no other task may begin meanwhile.
+        """
         suspects = self._attempts.suspects(lambda key: tasks.table_of(key).get(key))
         if not suspects:
             return due, False
@@ -269,8 +314,9 @@ class TaskRunner:
         return [] if self._attempts.keys else suspects[:1], True
 
     def _prepare_lease(self, tasks: Tasks, due: _Due) -> None:
-        """Make the report that takes the lease continue the last holder's note."""
-        if not (self._has_lease or self._attempts.keys):  # else it counts this run's attempts
+        """Prepare the report that takes the task lease, from the last holder's counts of deaths."""
+        # Otherwise the stored counts include this process's own running attempts.
+        if not (self._has_lease or self._attempts.keys):
             self._announced.clear()
             self._attempts.load_note(tasks.deaths())
         self._inherited = {key for key, _ in due}
@@ -280,7 +326,10 @@ class TaskRunner:
         return key in self._inherited or self._attempts.has_died_in(key)
 
     def _announce(self, due: _Due) -> None:
-        """Count the next tasks as running, as far as threads are free for them."""
+        """Choose the next tasks that the log must count as running before they begin.
+
+        It chooses no more tasks than there are free threads.
+        """
         attempts = self._attempts
         next_ones = islice(
             (one for one in due if one[0] not in attempts.keys), max(0, attempts.room())
@@ -289,7 +338,10 @@ class TaskRunner:
         self._announced |= {k: code_in(one) for k, one in next_ones if self._needs_announcement(k)}
 
     def _is_handing_over(self, tasks: Tasks, rows: Rows) -> bool:
-        """Tell whether to start nothing, so that another node can try the tasks that wait."""
+        """Tell whether to start no task, so as to hand over the task lease.
+
+        Another node can then try the tasks that this node's code cannot run.
+        """
         if (now_s := time.monotonic()) < self._hand_over_s:
             return False
         for key in [key for key in self._waiting if key not in tasks.table_of(key)]:
@@ -302,7 +354,10 @@ class TaskRunner:
         return False
 
     def _due(self, tasks: Tasks, now_ms: int) -> Iterator[tuple[Any, list[Any]]]:
-        """Yield new tasks, and some of those that fail, which must leave room for the former."""
+        """Yield the due tasks that have not begun: some failing tasks, and then the new tasks.
+
+        Failing tasks get at most half of the threads, so that new tasks are not starved.
+        """
         failing = (
             one for one in tasks.failing.range(None, (now_ms + 1,)) if one[0] not in self._waiting
         )

@@ -1,4 +1,4 @@
-"""Calls tasks in a few threads, which take one after another, and collects the outcomes."""
+"""Runs attempts at tasks in a small pool of threads, and collects their outcomes."""
 
 from __future__ import annotations
 
@@ -64,7 +64,8 @@ class _Running:
     calls: TaskCalls
     awaited: Future[Any] | None = None
     is_queued: bool = False
-    """Whether its coroutine has yet to begin; another may be blocking the event loop."""
+    """Whether the task's coroutine has yet to begin; another task may be blocking the event loop.
+    """
     is_missing: bool = False
     is_last: bool = False
     pause_ms: int = 0
@@ -83,12 +84,12 @@ class _CopiedError(Exception):
 
 
 class Attempts:
-    """The attempts of one node; made and used on its event loop.
+    """Runs one node's attempts at tasks in threads; it is made and called on the node's loop.
 
     Args:
-        machine: the class, whose commands may import the tasks.
+        machine: the `Machine` class, whose commands may import the modules of tasks.
         on_outcome: called on the loop when there are new `outcomes`.
-        note: the file that names the running tasks; None if the log does.
+        note: the file that names the running tasks; None in a cluster, where the log names them.
     """
 
     def __init__(self, machine: object, on_outcome: Callable[[], None], note: Path | None) -> None:
@@ -96,22 +97,30 @@ class Attempts:
         self._is_strict: bool = getattr(machine, "__is_strict__", False)
         self._decimal_context = service_context()
         self.signatures: list[list[Any]] = []
-        """Of the stored tasks, as far as they were added."""
+        """The stored signatures of tasks, as the runner has last read them."""
         self.missing: dict[Any, tuple[str, str]] = {}
-        """Name and reason of each task that this program cannot run; that is no attempt."""
+        """The name of each task that this program cannot run, and the reason, by task key. Trying
+        such a task does not count as an attempt.
+        """
         self.keys: set[Any] = set()
-        """Of the tasks that were added and are not forgotten."""
+        """The keys of the tasks that were given to `add`, until their outcomes are committed."""
         self.outcomes: dict[Any, tuple[str | None, int, int]] = {}
-        """For each attempt that has ended: its error or None, verdict and pause, as reported."""
+        """The error or None, the verdict and the pause of each attempt that has ended and is not
+        committed yet, by task key.
+        """
         self._failures = FailureLog()
         self.metrics = call_metrics.CallMetrics()
         self._on_outcome, self._loop = on_outcome, asyncio.get_running_loop()
         self._task_loop = self._loop
-        """Runs async tasks. Under `connect` it is another, so that they cannot block the node."""
+        """The event loop for async tasks. Under `connect` it is not the node's loop, so that these
+        tasks cannot block the node.
+        """
         self._waiting: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._running: dict[Any, _Running] = {}
         self._lock = threading.Lock()
-        """An attempt ends once, by itself or at its timeout."""
+        """The lock that guards the note and `_running`. It ensures that an attempt ends only once:
+        in its own thread, or at its timeout.
+        """
         self._threads, self._is_told, self._is_closed = 0, False, False
 
     def room(self) -> int:
@@ -122,12 +131,15 @@ class Attempts:
         return len(self.keys) - len(self.outcomes) - len(self.missing)
 
     def load_note(self, noted: list[list[Any]]) -> None:
-        """Take over the deaths that the runners of a cluster have committed."""
+        """Load the counts of process deaths per task that a cluster's nodes have committed."""
         with self._lock:
             self._note.load(noted)
 
     def note(self, running: dict[Any, int]) -> list[list[Any]]:
-        """Return the deaths to commit, given the code of each task that counts as running."""
+        """Return the counts of process deaths per task, to be committed.
+
+        `running` has the code digest of each task that counts as running, by its key.
+        """
         with self._lock:
             ended = self.outcomes.keys() | self.missing.keys()
             return self._note.listed({k: code for k, code in running.items() if k not in ended})
@@ -149,7 +161,7 @@ class Attempts:
         return found
 
     def park_killers(self, suspects: list[tuple[Any, list[Any]]]) -> None:
-        """Give up the tasks during which the process has died even when they ran alone."""
+        """Quarantine the tasks during which the process has died even when they ran alone."""
         for key, stored in suspects:
             deaths, code = self._note.deaths.get(key, (0, 0))
             if deaths >= PARKED_AFTER and key not in self.keys:
@@ -169,7 +181,7 @@ class Attempts:
 
     def _add_thread(self) -> None:
         if self._threads < min(AT_ONCE, self._unfinished()):
-            with suppress(RuntimeError):  # Python 3.12 starts none at exit
+            with suppress(RuntimeError):  # Python 3.12 starts no thread at exit.
                 self._task_loop = loop_for_user()
                 threading.Thread(target=self._serve, name="dengine-sm-task", daemon=True).start()
                 self._threads += 1
@@ -180,10 +192,12 @@ class Attempts:
         self.keys.remove(key)
 
     def end_overdue(self) -> None:
-        """Fail the attempts that are over their timeouts; their threads are left to themselves."""
+        """Fail the attempts that are over their timeouts, and abandon their threads."""
         now_s = time.monotonic()
         for key, one in self._running.copy().items():
-            is_next = one.is_queued and self._task_loop is self._loop  # this loop is not blocked
+            # A coroutine that is queued on this very loop is about to begin, since the loop is not
+            # blocked.
+            is_next = one.is_queued and self._task_loop is self._loop
             if now_s - one.began_s > one.timeout_s and not is_next:
                 error: Exception = TimeoutError(f"it ran for more than {one.timeout_s:g} s")
                 if one.is_queued:
@@ -195,7 +209,7 @@ class Attempts:
                         one.awaited.cancel()
 
     def close(self) -> None:
-        """Begin no more, and cancel coroutines; functions run on until the process ends."""
+        """Begin no more attempts, and cancel async tasks; other tasks run on in their threads."""
         with self._lock:
             self._is_closed = True
             self._note.close()
@@ -214,7 +228,9 @@ class Attempts:
             calls = TaskCalls(partial(self._report_late_drop, one))
             running = _Running(one, time.monotonic(), float("inf"), calls)
             self._running[key], error = running, None
-            if running.pending.state != "parked":  # its back-off already allows for a crash
+            # A parked task needs no note, because its committed back-off already allows for a
+            # crash.
+            if running.pending.state != "parked":
                 with self._lock:
                     if self._is_closed:
                         return
@@ -227,14 +243,19 @@ class Attempts:
                 error = exc
             if self._is_strict and calls.waiting and _may_have_forgotten(error):
                 running.timeout_s = float("inf")  # the function has ended in time
-                # An exception keeps the task's variables, and so the calls in them.
+                # The exception is copied, because it keeps the task's variables alive, and with
+                # them the calls that were never awaited.
                 error = None if error is None else _CopiedError(error)
                 calls.settle()
             if not self._end(key, running, error):
                 return
 
     def _next_job(self) -> _Job | None:
-        """Wait for a task. If one is there, a single write notes it and the end of the last."""
+        """Return the next task for this thread, and wait for one if necessary.
+
+        Before a wait, the note is flushed. Without a wait, one later write records both the end of
+        the last task and the start of the next.
+        """
         try:
             return self._waiting.get_nowait()
         except queue.Empty:
@@ -260,13 +281,15 @@ class Attempts:
 
     def _await(self, key: Any, running: _Running, work: Awaitable[Any]) -> None:
         """Run a coroutine on the loop of the tasks, and wait for its end."""
-        # A future would tell the end only in the loop's next turn, after other tasks have blocked.
+        # A queue reports the end at once. A future would report it only in the loop's next
+        # iteration, which other tasks may block.
         ended = queue.SimpleQueue[BaseException | None]()
 
         async def run() -> None:
             with self._lock:
                 if self._running.get(key) is not running or self._is_closed:
-                    return  # the next attempt would run it a second time
+                    # This attempt has ended already. Running it too would double the next attempt.
+                    return
                 running.began_s, running.is_queued = time.monotonic(), False
             try:
                 await work
@@ -287,10 +310,12 @@ class Attempts:
             if error is not None:
                 raise error
         finally:
-            del error  # its traceback has this frame, and a cycle would keep the task's variables
+            # The error's traceback has this frame, and that cycle would keep the task's variables
+            # alive.
+            del error
 
     def _end(self, key: Any, running: _Running, error: BaseException | None) -> bool:
-        """Note an outcome; return False if the attempt has ended before."""
+        """Record the outcome of an attempt; return False if the attempt has already ended."""
         error = self._judge_drops(running, error)
         text = None if error is None else _text(error)
         is_deferred = isinstance(error, DeployPending | NewerDataError | LoopBlockedError)
@@ -308,7 +333,9 @@ class Attempts:
                 self.outcomes[key] = text, FAILED * is_final, running.pause_ms
         one = running.pending
         if error is not None:
-            self._note.flush()  # logging may take long, and this task no longer runs
+            # The note is written first, because logging may take long, and a death meanwhile is not
+            # this task's.
+            self._note.flush()
         if not (is_deferred or running.is_missing):
             outcome = call_metrics.OK if error is None else call_metrics.FAILED
             self.metrics.add("task", one.name, outcome, time.monotonic() - running.began_s)
@@ -325,7 +352,10 @@ class Attempts:
         return True
 
     def _judge_drops(self, running: _Running, error: BaseException | None) -> BaseException | None:
-        """Log the calls that an attempt has dropped; return the error with which it ends."""
+        """Log the calls that an attempt made and never awaited; return the attempt's final error.
+
+        In strict mode, a command that was never awaited makes the task fail for good instead.
+        """
         for call in dict.fromkeys(running.calls.end()):
             if self._is_strict and call.is_command and _may_have_forgotten(error):
                 cause, error = error, PermanentError(_DROPPED % call.text)
@@ -335,7 +365,10 @@ class Attempts:
         return error
 
     def _report_late_drop(self, task: PendingTask, call: Call) -> None:
-        """Leave the logging to the event loop: the garbage collector may have interrupted it."""
+        """Have the event loop log a call that is found unawaited after its task's attempt ended.
+
+        The garbage collector calls this, and may have interrupted the logging code itself.
+        """
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._log_drop, task, call)
 
@@ -361,10 +394,11 @@ def report_parked(stored: list[Any]) -> None:
 
 
 def _may_have_forgotten(error: BaseException | None) -> bool:
-    """Tell whether an attempt has returned, or has taken a coroutine for a call's result.
+    """Tell whether the way an attempt ended suggests that the task forgot an `await`.
 
-    Errors of any class show the latter only in their text, which names the type of the value.
-    After any other error, a correct task also leaves the calls behind that it has not reached.
+    It does if the attempt returned, or if it failed by using a coroutine as a call's result. An
+    error shows that misuse only in its text, which names the type of the value. After any other
+    error, even a correct task leaves behind the calls that it has not yet awaited.
     """
     if isinstance(error, BaseExceptionGroup):
         return any(map(_may_have_forgotten, error.exceptions))
