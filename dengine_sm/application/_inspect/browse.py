@@ -25,12 +25,14 @@ from dengine_sm.application.failures import Rejected
 
 Json: TypeAlias = dict[str, Any]
 Items: TypeAlias = tuple[list[tuple[Any, Any]], str | None]
-"""Keys and values, and the cursor of the next page."""
+"""A page of a container: its keys and values, and the cursor of the next page or None."""
 
 PAGE_ITEMS = 20
 _SHOWN_CHARACTERS = 500
 _MOST_POSITIONS = 10_000
-"""One page of a dict looks at no more positions than this."""
+"""The most positions in a dict's insertion order that one page scans; deleted items leave gaps
+there.
+"""
 _POSITION = type_of(int, {})
 
 
@@ -46,7 +48,8 @@ def form_of(type_: Type, value: Any, is_secret: bool, write: Write = json_of) ->
 def _marked_shape(type_: Type, write: Write) -> Shape | None:
     marks = marks_in(type_)
     for one in type_.reachable() if marks and write is json_of else ():
-        if isinstance(one, Structure) and (rules := rules_of(one.cls)):  # `json_in` omits nothing
+        # `json_in` would show the fields that a pydantic model excludes, so they are masked too.
+        if isinstance(one, Structure) and (rules := rules_of(one.cls)):
             omitted = [name for name, rule in rules.fields.items() if rule.is_excluded]
             marks |= {f"{one.name}.{one.keys.get(name)}" for name in omitted}
     return marked(type_.graph({}), marks) if marks else None
@@ -60,7 +63,10 @@ def shown_arguments(call: Any, values: Iterable[Any]) -> dict[str, str]:
 
 
 def _shown(type_: Type, value: Any, is_secret: bool) -> str:
-    """Return a value as JSON text, cut; JavaScript would round large numbers."""
+    """Return a value as JSON text, cut to a limited length.
+
+    The status page gets text and not data, because JavaScript would round large numbers.
+    """
     try:
         return _cut(dumps(form_of(type_, value, is_secret)))
     except (TypeError, ValueError, RecursionError) as exc:
@@ -113,7 +119,7 @@ def page(scope: Scope, name: str, after: str) -> Json:
 
 
 def item_of(field: Field, key: Any, value: Any, show: Callable[[Type, Any, bool], Any]) -> Json:
-    """Return an item of a field; that of a set or a single value has no key."""
+    """Return an item of a field as JSON; a set's member and a single value have no key."""
     item = {"value": show(field.types[-1], value, "" in field.secrets)}
     if field.has_keys:
         return {"key": show(field.types[0], key, " key" in field.secrets)} | item

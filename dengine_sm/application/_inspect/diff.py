@@ -15,20 +15,22 @@ from dengine_sm.storage._rows import Rows
 
 
 class Difference(NamedTuple):
-    """An item that was added, replaced or deleted; keys and values are packed."""
+    """An item of a field that was added, replaced or deleted; keys and values are still encoded."""
 
     key: bytes | None
-    """The member of a set, or the index in a list; None for a single value."""
+    """The item's key in a dict or table, the member of a set, or the index in a list; None for a
+    single value.
+    """
     before: bytes | None
     after: bytes | None
     rows: tuple[bytes, ...]
-    """The keys of the rows that hold it."""
+    """The keys of the rows that hold the item."""
     is_cleared: bool = False
-    """Whether its container was cleared."""
+    """Whether the effect has cleared the item's whole container."""
 
 
 class Side(NamedTuple):
-    """A field before or after an effect; None where it does not exist."""
+    """The rows and one field, before or after an effect; `field` is None if it does not exist."""
 
     rows: Rows
     field: StoredField | None
@@ -102,7 +104,7 @@ def _of_replaced_list(old: Side, new: Side, prefixes: tuple[bytes, bytes]) -> It
 def _of_splices(
     old: Side, new: Side, prefix: bytes, changes: Mapping[bytes, bytes | None]
 ) -> Iterator[Difference]:
-    """Yield the changes of a list, without the items that have only made room or closed a gap."""
+    """Yield the changes of a list, without the items that an insertion or deletion only moved."""
     places = sorted(
         int.from_bytes(key[len(prefix) :], "big", signed=True)
         for key in changes

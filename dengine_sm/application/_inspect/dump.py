@@ -21,7 +21,7 @@ from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.storage._rows import STATE, Rows
 
 _Fields = dict[str, tuple[int, Iterator[Json]]]
-"""The number of items of each field, and the items."""
+"""For each field's name: the number of its items, and an iterator over the items."""
 
 
 def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
@@ -46,7 +46,10 @@ def _items(scope: Scope, name: str) -> Iterator[Json]:
 
 
 def without_code(rows: Rows, machine: str | None, prefix: str = "") -> Iterator[bytes]:
-    """Yield the same dump by the stored schema alone, so fields have their stored names."""
+    """Yield the dump of the fields with a prefix, by the stored schema alone.
+
+    Without the application's class, the fields have their stored names.
+    """
     fields = {
         name: (field.size, _stored_items(field))
         for name, field in fields_in(rows).items()

@@ -47,12 +47,14 @@ _MISFITS = (TypeError, ValueError, LookupError, AttributeError, ArithmeticError,
 def _shown(shape: Shape, data: Any, *, is_secret: bool) -> Any:
     try:
         return hidden(data) if is_secret else masked(json_in(shape, data))
-    except _MISFITS:  # an older caller's form, in which a secret could not be found
+    # The data has an older caller's form, in which a secret could not be located, so all of it is
+    # masked.
+    except _MISFITS:
         return MASK
 
 
 def _is_key(shape: Shape, data: Any, given: Any) -> bool:
-    """Tell whether a stored key is the one that a person means by some text, or JSON's data."""
+    """Tell whether a stored key matches the key that a person has typed, as text or as JSON."""
     shape, data = shape.resolve(data)
     if data is None:
         return given is None
@@ -77,7 +79,10 @@ def _is_key(shape: Shape, data: Any, given: Any) -> bool:
 
 @attrs.define(eq=False)
 class _Step:
-    """A call, a timer or another cause of changes; `commit_metadata.py` describes `outcome`."""
+    """One cause of changes within a commit, such as a call, a timer or a deploy.
+
+    `commit_metadata.py` describes the values of `outcome`.
+    """
 
     kind: str
     name: str
@@ -118,7 +123,7 @@ class History:
 
     Args:
         rows: the state before the commit that is described.
-        commands: a commit has to call a command with one of these names.
+        commands: if any are given, a commit has to call a command with one of these names.
         field: the stored name of a field that a commit has to change.
         key: the key of an item that a commit has to change, as a person types it.
         has_upkeep: whether to describe commits that only do the node's maintenance.
@@ -167,7 +172,11 @@ class History:
         return fields
 
     def describe(self, effect: Effect) -> Json | None:
-        """Describe a commit if it matches. Callers must pass every commit, in order."""
+        """Describe a commit if it matches the filters; otherwise return None.
+
+        Callers must pass every commit in order, because the schema is cached until a commit changes
+        it.
+        """
         self._changes.clear()
         self._changes.update(effect.rows)
         # The first effect has the whole state.
@@ -309,7 +318,10 @@ class History:
 
 
 class _Writers:
-    """Tells which steps of a commit wrote an item; all that may have, if that is not recorded."""
+    """Tells which calls, timers or other steps of a commit wrote an item.
+
+    If the commit does not record that, it names all steps that may have written the item.
+    """
 
     def __init__(self, steps: Sequence[_Step], effect: Effect) -> None:
         self.is_deploy = [one.kind for one in steps] == ["deploy"]
@@ -343,7 +355,8 @@ def _other(command: Any, outcome: Any) -> _Step:
     if command.startswith(TASK_REPORT):
         return _Step("upkeep", "task report", outcome)
     match calls.decoded(command):
-        case [14]:  # the node refuses it, with the present users as its answer
+        # This request reads the users: the node refuses it, and answers with the present users.
+        case [14]:
             return _Step("upkeep", "read users", None)
         case [14, *_]:
             return _Step("operator", "set users", outcome)
@@ -353,7 +366,7 @@ def _other(command: Any, outcome: Any) -> _Step:
 
 
 def _edits(before: Rows, after: Rows) -> dict[str, str]:
-    """Return a verb for each field that a deploy changes, and for a new version."""
+    """Return what a deploy does to each field, as a verb such as "adds"; also any new version."""
     old, new = (layout.read(rows, SCHEMA, {"version": 0, "fields": {}}) for rows in (before, after))
     edits = {f"version {new['version']}": "starts"} if old["version"] != new["version"] else {}
     for name in sorted({*old["fields"], *new["fields"]}):

@@ -11,9 +11,10 @@ from dengine_sm.application._json.writing import object_or_pairs
 
 
 def masked(value: Any) -> Any:
-    """Return JSON data without the credentials in URLs, and the values that have secret names."""
+    """Return JSON data with masks for the credentials in URLs, and for values with secret names."""
     if type(value) is dict:
-        with suppress(KeyError, TypeError, ValueError):  # unless it stands for bytes
+        # A dict with the key "base64" stands for bytes, which may hold a URL too.
+        with suppress(KeyError, TypeError, ValueError):
             text = masked_urls(b64decode(value["base64"], validate=True).decode("latin-1"))
             value = value | {"base64": b64encode(text.encode("latin-1")).decode()}
         return object_or_pairs([masked([*pair]) for pair in value.items()])

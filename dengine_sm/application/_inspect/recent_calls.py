@@ -20,12 +20,14 @@ from dengine_sm.application._types.secret import secret_parameters
 
 RECENT_CALLS = 50
 _KEPT_BYTES = 2048
-"""A larger argument is not kept."""
+"""The size of the largest encoded argument that is kept whole for the status page."""
 _UNREAD_BYTES = 1 << 18
-"""Notes are decoded only when they are shown, or take more room; most are outdated by then."""
+"""How many bytes of effects' notes are kept undecoded. Notes are decoded only when they are shown
+or exceed this size, because most are outdated by then.
+"""
 
 _Recent: TypeAlias = tuple[int, int, list[Any]]
-"""The index, the time and the fields of a call."""
+"""The log index, the time in ms, and the encoded fields of a call."""
 
 
 class _Long(str):
@@ -33,12 +35,14 @@ class _Long(str):
 
 
 class RecentCalls:
-    """The last calls that effects name, whether they succeeded or not; only in memory."""
+    """The last calls that were committed, whether they succeeded or not; kept only in memory."""
 
     def __init__(self, newest: MachineClass) -> None:
         self._newest = newest
         self._kept: tuple[list[_Recent], list[tuple[int, bytes]]] = [], []
-        """Calls, the newest first, and the later effects. Other threads read both in one step."""
+        """The decoded calls, newest first, and the index and undecoded notes of each later effect.
+        They form one tuple, so that other threads read both in one step.
+        """
         self._unread_bytes = 0
 
     def add(self, effects: Sequence[tuple[int, bytes]]) -> None:
@@ -85,7 +89,7 @@ class RecentCalls:
     def _arguments(self, call: calls.Call) -> dict[str, str]:
         try:
             operation = calls.caller_of(self._newest, call.version, call.name)
-        except TypeError:  # of a version that this program does not have
+        except TypeError:  # The call has a version that this program does not have.
             return {}
         shown, secrets = {}, secret_parameters(operation.function, operation.names)
         for name, type_, value in zip(

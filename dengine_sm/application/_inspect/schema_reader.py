@@ -39,7 +39,11 @@ _SCALARS = {cls.__name__: codec.decode for cls, codec in SCALARS.items()}
 
 
 def marked(shape: Shape, marks: Collection[str], place: str = "") -> Shape:
-    """Flag the parts of a newly made shape that `Secret` marks; `place` names the whole of it."""
+    """Flag the parts of a shape that `Secret` marks, and return the shape.
+
+    The shape is changed in place, so it must be newly made. `place` is the name under which `marks`
+    would list the whole shape.
+    """
     for record in shape.reachable() if marks else ():
         fields: Any = getattr(record, "fields", {})
         for key in [key for key in fields if f"{record.name}.{key}" in marks]:
@@ -82,7 +86,7 @@ def json_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
 
 
 def scalar_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
-    """Return a value without parts: a built-in one as it is, and any other as text."""
+    """Decode a stored scalar: a built-in type as its Python value, and any other type as text."""
     if decode := _SCALARS.get(kind := shape.value_kind):
         return decode(data if kind == shape.kind else widened(kind, data))
     if kind == "enum":
@@ -93,7 +97,8 @@ def scalar_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
         return data["e"].partition(".")[2] if type(data) is dict else data
     if type(data) is list:  # a subclass of `str` stores its text in a list
         return data[0]
-    # A shape has only the name of the class, and a subclass of `SecretStr` may have any.
+    # The value is masked, because a shape has only the name of the class, and a subclass of
+    # `SecretStr` may have any name.
     return data if reveals or not data or kind.endswith("Url") else MASK
 
 
@@ -104,8 +109,9 @@ def fields_of(shape: RecordShape) -> dict[str, Shape]:
 
 
 def filled(shape: RecordShape, data: dict[str, Any]) -> dict[str, Any]:
-    """Return the data of a record without dropped fields, and with those that were added since."""
-    if shape.dropped:  # a new field may have the name of one
+    """Return a stored record's data without dropped fields, and with defaults for added fields."""
+    # Dropped fields go first, because a new field may have the name of a dropped field.
+    if shape.dropped:
         data = {name: one for name, one in data.items() if name not in shape.dropped}
     return {**data, **shape.fills, **data} if shape.fills else data
 
@@ -142,7 +148,7 @@ _PACKED = _Packed(layout.PLAIN.codec)
 
 
 class StoredField:
-    """A field of a state.
+    """Reads one field of a state by its stored schema, without the application's code.
 
     Args:
         rows: the rows of the whole state.
@@ -157,7 +163,9 @@ class StoredField:
     ) -> None:
         self.name, self.version = name, version
         self.kind = container_of(entry)
-        """`Table`, `dict`, `set` or `list`; None for a single value."""
+        """The name of the field's container: `Table`, `dict`, `set` or `list`; None for a single
+        value.
+        """
         *keys, values = map(parse_shape, entry["types"])
         self.shape = marked(values, marks, name)
         self.key_shape = marked(keys[0], marks, f"{name} key") if keys else None
@@ -179,11 +187,14 @@ class StoredField:
 
     @property
     def size(self) -> int:
-        """The number of `items`."""
+        """The number of items in the field; 1 for a single value."""
         return len(self.container) if self.kind else 1
 
     def unpack(self, packed: bytes) -> tuple[int, Shape, Any]:
-        """Return the version, shape and data of a value; an earlier version awaits a converter."""
+        """Return the class version, the shape and the data of a stored value.
+
+        If the version is before the field's version, the value has not been converted yet.
+        """
         return *self._stamps[packed[0]], decode_prefix(packed[1:])
 
     def items(self) -> Iterator[tuple[Any, Shape, Any]]:
@@ -223,7 +234,10 @@ def version_in(rows: Rows) -> int | None:
 
 
 def fields_in(rows: Rows, marks: Collection[str] = ()) -> dict[str, StoredField]:
-    """Return the fields of a state by their stored names; `marks` add to the stored ones."""
+    """Return the fields of a state by their stored names.
+
+    `marks` names secret places to mask, in addition to those that the state records.
+    """
     marks = {*marks, *layout.read(rows, SECRETS, ())}
     schema = layout.read(rows, layout.SCHEMA, {"fields": {}})
     return {

@@ -36,7 +36,7 @@ _CLASSES = {"int": int, "bool": int, "float": float, "timedelta": float, "bytes"
 
 @attrs.frozen
 class Flat:
-    """A table; its names may not suit a database yet."""
+    """A stored field as an SQL table; its names may still have to be adapted to a database."""
 
     name: str
     columns: Sequence[tuple[str, type]]
@@ -46,7 +46,10 @@ class Flat:
 
 
 def flattened(field: schema_reader.StoredField, notes: list[str], *, reveals: bool) -> Flat:
-    """Return a field with a column for each field of its records; `notes` receives warnings."""
+    """Return a stored field as a table, with a column for each field of its records.
+
+    Warnings are appended to `notes`.
+    """
     shape, key_shape = field.shape, field.key_shape
     head = [("key", _class_of(key_shape))] if key_shape else []
     fields, extra, is_masked = {}, {}, schema_reader.is_marked(shape) and not reveals
@@ -56,8 +59,9 @@ def flattened(field: schema_reader.StoredField, notes: list[str], *, reveals: bo
     if len(head) + len(fields) > _MOST_COLUMNS:
         notes.append(f"{field.name}: has too many fields for SQLite; 'value' has them as JSON")
         fields = {}
-    # A shape has its fields in alphabetical order, the data in that of the class.
-    items: Callable[[], Iterator[tuple[Any, Any, Any]]] = field.items  # records, if it has fields
+    # A shape has its fields in alphabetical order, but the data has them in the order of the class.
+    # If `fields` is not empty, the items are records.
+    items: Callable[[], Iterator[tuple[Any, Any, Any]]] = field.items
     first = [schema_reader.filled(one, data) for _, one, data in islice(items(), 1) if fields]
     names = [name for name in dict.fromkeys(chain(*first, fields)) if name in fields]
 
@@ -109,7 +113,7 @@ def _cell(shape: Shape, reveals: bool) -> Cell:
         return of_member
     if (kind := shape.value_kind) in ("str", "bytes"):
         return lambda data: data
-    if kind == "float":  # it may hold an int
+    if kind == "float":  # A float field may hold an int.
         return lambda data: _scalar(widened(kind, data))
     if kind == "int":
         return _scalar
@@ -117,7 +121,7 @@ def _cell(shape: Shape, reveals: bool) -> Cell:
 
 
 def _scalar(value: Any) -> Any:
-    """Return a value for SQLite, or its text in a dump if SQLite cannot hold it exactly."""
+    """Return a value for SQLite; if SQLite cannot hold it exactly, the text that a dump has."""
     if isinstance(value, int):
         return int(value) if -(1 << 63) <= value < 1 << 63 else dumps(value)
     if isinstance(value, bytes) or (isinstance(value, float) and not isnan(value)):
