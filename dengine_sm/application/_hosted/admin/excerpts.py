@@ -42,22 +42,29 @@ _SAMPLED_ROWS = 1 << 14
 
 
 class LeftOutError(StorageError):
-    """A row was asked for that only the whole state has."""
+    """A reader has asked an excerpt of the state for a row that the excerpt leaves out."""
 
 
 class Excerpt:
-    """Rows that raise `LeftOutError` for what they omit, so that no reader takes it for absent."""
+    """The rows of a state without the items of its fields: schema, sizes, tasks and timers.
+
+    Reading an omitted row raises `LeftOutError`, so that no reader mistakes the row for absent.
+    """
 
     def __init__(self) -> None:
         self.has_missed = False
         """Whether `LeftOutError` was raised; application code may have caught it."""
         self._rows = OwnRows()
         self.held = self._rows.get
-        """Like `get`, but takes an omitted row for absent."""
+        """A function that returns a row by its key; for an omitted row it returns None and does not
+        raise.
+        """
         self._prefixes: dict[bytes, Iterable[bytes]] = {}
         self._all_prefixes: tuple[bytes, ...] = ()
         self._sizes: dict[bytes, int] = {}
-        """Of the omitted rows whose key has a checksum that `_one_in` divides."""
+        """The estimated sizes of a sample of the omitted rows, by key. A row is in the sample if
+        the checksum of its key is a multiple of `_one_in`.
+        """
         self._one_in = 1
 
     @property
@@ -78,7 +85,7 @@ class Excerpt:
         return self._rows.get(key)
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a range before `DATA`, which are all there."""
+        """Yield the rows of a range; it must end by `DATA`, since only those rows are all kept."""
         if stop is None or stop > DATA:
             raise self._left_out(start)
         return self._rows.scan(start, stop)
@@ -94,9 +101,9 @@ class Excerpt:
         return key < DATA or key.startswith((_FIELDS, *self._all_prefixes)) or key in _OWN
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Take the rows of an effect, or the next ones of a snapshot."""
-        # Headers come first, because an effect may have one after its items. In a snapshot, they
-        # sort before their items.
+        """Apply the changed rows of an effect or a part of a snapshot, omitting fields' items."""
+        # The headers of containers are handled first, because they tell which items to keep, and an
+        # effect may list a header after its items. In a snapshot, headers sort before their items.
         for key in (*_TABLES, *_DICTS):
             if key in changes:
                 self._rows.write({key: changes[key]})
@@ -120,7 +127,7 @@ class Excerpt:
             self._sizes = {k: size for k, size in self._sizes.items() if not zlib.crc32(k) % one_in}
 
     def apply(self, entries: Iterable[Entry]) -> None:
-        """Follow the log."""
+        """Apply the effects in some log entries to the excerpt."""
         for _ in effects.commits(self._rows, self.write, entries):
             pass
 
@@ -133,7 +140,10 @@ def _prefixes_in(rows: Overlay, key: bytes) -> Iterable[bytes]:
 
 
 def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt | None:
-    """Filter a snapshot and the log after it; None unless they have a `Machine`'s effects."""
+    """Build an excerpt from a snapshot and the log after it.
+
+    The result is None unless they hold the effects of a `Machine`.
+    """
     excerpt, snapshot = Excerpt(), log_range.snapshot
     if log_range.data_name is None:
         return None
@@ -150,7 +160,7 @@ def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt 
 
 
 def unless_left_out(excerpt: Excerpt | None, read: Callable[[Excerpt], T]) -> T | None:
-    """Return what a function makes of an excerpt; None if it needs the whole state."""
+    """Return the result of `read` on an excerpt; None without one, or if it lacks a needed row."""
     if excerpt is None:
         return None
     try:

@@ -29,7 +29,7 @@ from dengine_sm.storage._memory import MemoryEngine
 
 @attrs.frozen
 class Inspection:
-    """The questions that an excerpt answers."""
+    """Answers an operator's requests for status, tasks and timers from an excerpt of the state."""
 
     _application: Application
     _excerpt: Excerpt
@@ -50,7 +50,10 @@ class Inspection:
         return found
 
     def status(self) -> dict[str, Any]:
-        """Return what `Client.status` does; only the part on the data, unless of a shared log."""
+        """Return the status in the form of `Client.status`.
+
+        Without a shared log, it has only the keys that describe the data.
+        """
         last = self._excerpt.progress.last_applied
         position = {"last_applied": attrs.asdict(last), "commit_index": last.index}
         entries = self._application.len()
@@ -108,13 +111,13 @@ def answer(
     scratch: Path,
     log: OnServers | None,
 ) -> Any:
-    """Return the answer; None if it takes a node.
+    """Answer an operator's question from an excerpt; return None if only a node can answer it.
 
     Args:
-        question: calls a method of `Inspection`.
-        excerpt: of the present state.
+        question: a function that calls a method of `Inspection`.
+        excerpt: an excerpt of the present state, or None.
         machine: the application's class, or a stand-in.
-        backend: the name that a node would show.
+        backend: the name of the backend, as a node's status would show it.
         scratch: an existing directory.
         log: the shared log that the excerpt is from, if any.
     """
@@ -129,6 +132,8 @@ def answer(
             application.stop()
 
     if log is None or not log.is_sealed:
-        with suppress(SchemaError, StorageError):  # scripts know the errors that a node gives
+        # After an error a node is asked instead, because scripts rely on the errors that a node
+        # gives.
+        with suppress(SchemaError, StorageError):
             return unless_left_out(excerpt, ask)
     return None

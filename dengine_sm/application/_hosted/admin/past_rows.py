@@ -1,4 +1,4 @@
-"""An application's rows in its history, for `dump`, `export`, `history`, `plan` and `restore`."""
+"""An application's rows at a past time, for `dump`, `export`, `history`, `plan` and `restore`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _OLD_CALLS = (
 
 
 class PastRows:
-    """A `Target` that keeps the rows of an application in a file, and needs none of its code."""
+    """A target for `replay` that keeps an application's rows in SQLite, without its code."""
 
     def __init__(self, database: sqlite3.Connection, report: Report) -> None:
         self._database, self._report = database, report
@@ -76,7 +76,7 @@ class PastRows:
             pass
 
     def commits(self, chunk: Sequence[Entry]) -> Iterator[tuple[Entry, effects.Effect]]:
-        """Apply entries. While an effect is yielded, the rows are still those before it."""
+        """Apply entries, and yield each accepted effect with its entry before writing its rows."""
         yield from effects.commits(self, self.write, chunk)
         self._report(sum(len(entry.data) for entry in chunk))
 
@@ -89,7 +89,7 @@ class PastRows:
 
 @contextmanager
 def empty_rows(scratch: Path, report: Report) -> Iterator[PastRows]:
-    """Yield an empty target, whose file is in `scratch`."""
+    """Yield an empty `PastRows`, whose SQLite file is in the directory `scratch`."""
     try:
         with closing(sqlite3.connect(scratch / "rows")) as database:
             yield PastRows(database, report)
@@ -105,9 +105,9 @@ def rows_at(
     """Yield the rows of an application at the end of a log range.
 
     Args:
-        log_range: what is replayed.
-        scratch: for a copy of the rows.
-        reading: shows the progress, and ends before the rows are yielded.
+        log_range: the snapshot and the log entries to replay.
+        scratch: a directory for a copy of the rows.
+        reading: a context manager that shows the progress; it exits before the rows are yielded.
         machine: the class of the data, if known. It runs only for a range that needs its code.
     """
     if machine is not None and not issubclass(machine, Machine):
@@ -166,7 +166,10 @@ def described_commits(
 def pending_after(
     log_range: LogRange, timers: Sequence[str], scratch: Path, report: Report
 ) -> tuple[LogRange, dict[str, list[dict[str, Any]]]]:
-    """Add an entry that cancels some timers; also return the tasks and timers that are left."""
+    """Return a log range with an added entry that cancels some timers, for a restore.
+
+    The second result names the tasks and timers that are still pending at the end of that range.
+    """
     with empty_rows(scratch, report) as rows:
         replay(rows, log_range.snapshot, log_range.blocks())
         rows.require_complete()
