@@ -20,7 +20,7 @@ from dengine_sm.application.text import (
 from dengine_sm.application.values import Type
 
 MOST_LEVELS = 64
-"""Of arrays and objects in a body, its own object included."""
+"""The deepest nesting of JSON arrays and objects in a request's body, counting the outer object."""
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _OTHERS = bytes(set(range(256)) - set(b"[{]}"))
 
@@ -49,9 +49,14 @@ def from_url(call: Operation[Any, Any, Any], query: str) -> list[Any]:
 
 
 def _parameter(type_: Type, text: str) -> Any:
-    """Read JSON where the OpenAPI document asks for it; otherwise read as from a shell."""
+    """Return the value of a parameter in a URL.
+
+    The text is read as JSON where the OpenAPI document asks for JSON, and otherwise like an
+    argument on the command line.
+    """
     if not type_.classes <= {str, bytes, type(None)}:
-        with suppress(ValueError):  # a plain word, such as a date; only the limits matter
+        # This only enforces the limits on JSON. Text that is no JSON, such as a date, is fine.
+        with suppress(ValueError):
             _parse(text.encode())
     if is_json_in_url(type_):
         try:
@@ -84,7 +89,7 @@ def _check_names(call: Operation[Any, Any, Any], given: Collection[str]) -> None
 
 
 def _parse(data: bytes) -> Any:
-    """Decode JSON; raise ValueError if it is none, and TypeError if it exceeds a limit."""
+    """Decode JSON; raise ValueError if it is malformed, and TypeError if it exceeds a limit."""
     outside_strings = data.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2]
     steps = memoryview(b"".join(outside_strings).translate(_STEPS, _OTHERS)).cast("b")
     if MOST_LEVELS + 1 in accumulate(steps):

@@ -68,7 +68,7 @@ async def call_machine(
 
 
 async def watch_query(node: Node, query: bytes, call: Any) -> None:
-    """Send what an encoded query returns, and again whenever that has changed."""
+    """Send the result of an encoded query, and send it again whenever it has changed."""
     sent, read = None, ReadSet()
     while True:
         index = node.last_applied.index

@@ -1,7 +1,7 @@
 """Streams the dump of an application.
 
-A thread writes it to a file without a name, which the response follows: a slow client must not
-hold a read view open, since stopping and rebuilding wait for that.
+A thread writes the dump to an unnamed temporary file, from which the response is read. So a slow
+client holds no read view open, for which stopping and rebuilding would have to wait.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ _POLL_S = 0.05
 
 
 async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
-    """Yield the lines of the fields with a prefix, in pieces of any length."""
+    """Yield the dump of the fields whose names have a prefix, in pieces of any length."""
     directory, has_ended = node.config.node.data_dir, threading.Event()
     with storage_errors(directory, "write a dump"):
         spool = TemporaryFile(dir=directory)  # noqa: SIM115 - closed below
 
-    whole_bytes = 0  # up to the end of a line, so that an error can follow
+    # Only this many bytes may be sent. They end with a whole line, so that an error can follow.
+    whole_bytes = 0
 
     def write(application: Application) -> None:
         nonlocal whole_bytes
@@ -62,6 +63,7 @@ async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
     finally:
         has_ended.set()
         if not writing.cancel() and not writing.cancelled():
-            writing.exception()  # of no interest if the client has left
-        with suppress(OSError):  # a full disk refuses the buffer again
+            # Retrieve the error, which is of no interest if the client has left.
+            writing.exception()
+        with suppress(OSError):  # Closing flushes the buffer, which fails again on a full disk.
             spool.close()

@@ -13,7 +13,9 @@ from dengine_sm.application.text import is_json_in_url, is_shown_as_stored, json
 Json: TypeAlias = dict[str, Any]
 
 _ERROR = "dengine-sm.Error"
-"""No class has such a name."""
+"""The name of the error schema in the document. No class can have this name, so no user's type
+clashes with it.
+"""
 _ERROR_SCHEMA = {
     "type": "object",
     "properties": {
@@ -49,10 +51,12 @@ _SCHEMES = {
 
 
 def document(machine: type[Machine], *, needs_login: bool) -> Json:
-    """Describe the commands and queries of a class."""
+    """Return the OpenAPI document for the commands and queries of a class."""
     schemas: Json = {_ERROR: _ERROR_SCHEMA}
     paths = {}
-    for call in machine.operations.values():  # so that arguments get the plain names of classes
+    # Arguments come first, so that their schemas get the plain names of classes, rather than those
+    # of results.
+    for call in machine.operations.values():
         for type_ in call.types:
             json_schema(type_, schemas)
     for name, call in machine.operations.items():
@@ -81,7 +85,8 @@ def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
             required.append(one.name)
         else:
             with suppress(TypeError):
-                if is_shown_as_stored(one.default):  # else it is no input, or shows too much
+                # Any other default would be no valid input in JSON, or would reveal too much.
+                if is_shown_as_stored(one.default):
                     schema["default"] = json_of(one.default)
     common = _common(call, schemas)
     body = {"required": True, "content": _content(_object(arguments, required))}

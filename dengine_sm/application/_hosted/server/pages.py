@@ -44,7 +44,7 @@ from dengine_sm.server._http import (
 )
 
 _LONG_BYTES = 16 << 10
-"""Longer bodies are converted in a thread."""
+"""A request's body that is longer than this is parsed in a thread, not on the event loop."""
 
 logger = logging.getLogger("dengine_sm.server")
 
@@ -61,7 +61,8 @@ async def _answer(node: Node, request: PageRequest, limits: Limits) -> Answer:
     machine, kind, name = node.machine_class, request.kind, request.name
     if kind in CALLS:
         if kind == CALLS[False] and name not in machine.operations:
-            machine = await read_machine(node, _newest_class)  # its deploy may be pending
+            # The command may belong to a newer class whose deploy is pending.
+            machine = await read_machine(node, _newest_class)
         call = _operation(machine, kind, name)
         with tracing.under(tracing.carrier_in(request.headers)):
             return 200, JSON, await _call(node, call, request, limits)
@@ -93,7 +94,8 @@ async def _call(node: Node, call: Any, request: PageRequest, limits: Limits) -> 
         limits.admit(len(request.body))
         result = await runner.execute(call, Parsed(arguments))
     except CommandFailed as exc:
-        logger.error("%s failed: %r", call.name, str(exc))  # callers are not told where
+        # Only the log gets the file and line of the crash.
+        logger.error("%s failed: %r", call.name, str(exc))
         raise HttpError(500, "CommandFailed", exc.error) from exc
     except TypeError as exc:
         raise HttpError(400, "InvalidArguments", exc) from exc
@@ -109,7 +111,7 @@ async def _dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
         async with aclosing(dump.dump(node, prefix)) as pieces:
             async for piece in pieces:
                 yield piece
-    except Rejected as exc:  # of a converter or a validator
+    except Rejected as exc:  # A converter or a validator has raised it.
         raise _rejection(exc) from exc
 
 
@@ -182,6 +184,7 @@ def _rejection(error: Rejected) -> HttpError:
         if isinstance(error, IdempotencyKeyReused) and not error.outcome_known:
             found.body["fields"] = {"outcome_known": False}
         response_of(found.body)
-    except Exception as exc:  # its fields have other values than it declares
+    # The rejection's fields have values that do not fit their declared types.
+    except Exception as exc:
         return HttpError(500, "CommandFailed", f"{kind.__name__}: {exc}")
     return found
