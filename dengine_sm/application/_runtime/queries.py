@@ -63,8 +63,8 @@ class ReadableState:
         deploy without the agreement of other nodes.
         """
         self.is_past = False
-        """Whether this is an earlier state or a backup. A command may store records that were read
-        from it in the present state again.
+        """Whether this is an earlier state or a backup. A query on such a state may return records
+        that a later command stores again.
         """
         self.metrics = CallMetrics()
         """The metrics of the calls that have run on this state; a node's server exports them."""

@@ -22,8 +22,8 @@ from typing import Any
 from dengine_sm._base.codec import encode, split_first
 
 ALONE_AFTER, PARKED_AFTER = 2, 3
-"""After how many deaths of the process during a task the task runs alone, and is quarantined. A
-single death changes nothing, because a deploy may have caused it.
+"""A task runs alone once the process has died during it `ALONE_AFTER` times, and is quarantined
+after `PARKED_AFTER` deaths. A single death changes nothing, because a deploy may have caused it.
 """
 
 
