@@ -10,12 +10,19 @@ from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import count, repeat
 from types import MappingProxyType
-from typing import Generic, Protocol, TypeVar, cast, overload
+from typing import Generic, Protocol, TypeVar, overload
+
+import attrs
 
 from dengine_sm._base.deprecation import loaded, removal
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome
 
 T = TypeVar("T")
+
+_set_index, _set_term, _set_time, _set_elapsed, _set_data, _set_format = (
+    vars(Entry)[field.name].__set__ for field in attrs.fields(Entry)
+)
+"""The setters of the slots of an `Entry`, which fill an entry faster than its constructor."""
 
 
 class _Columns(Sequence[T], Generic[T]):
@@ -65,7 +72,8 @@ class EntryBlock(_Columns[Entry]):
     def __init__(
         self, first_index: int, term: int, times: list[tuple[int, int]], payloads: list[bytes]
     ) -> None:
-        if times and isinstance(cast("object", times[0]), int):
+        first_times: object = times[0] if times else None
+        if isinstance(first_times, int):
             advice = "use EntryBlock.of(entries), or pass times, a list of (time_ms, elapsed_ms)"
             raise TypeError(removal("EntryBlock with one timestamp for each entry", advice))
         self.first_index = first_index
@@ -94,7 +102,14 @@ class EntryBlock(_Columns[Entry]):
         for index, (time_ms, elapsed_ms), data in zip(
             count(self.first_index), self.times, self.payloads
         ):
-            yield Entry(index, term, time_ms, elapsed_ms, data, format=format)
+            entry = object.__new__(Entry)
+            _set_index(entry, index)
+            _set_term(entry, term)
+            _set_time(entry, time_ms)
+            _set_elapsed(entry, elapsed_ms)
+            _set_data(entry, data)
+            _set_format(entry, format)
+            yield entry
 
     def _part(self, start: int, stop: int) -> EntryBlock:
         part = EntryBlock(

@@ -40,14 +40,13 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_path
 from dengine_sm.log._embedded import check_log, create_log, read_sound, segment_paths
-from dengine_sm.log._version_entries import first_change
+from dengine_sm.log._version_entries import first_change, split_by_version
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory, is_first_release, refuse_foreign
 from dengine_sm.node._rebuild import begin_state, versions_of
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._start_checks import check_formats
-from dengine_sm.node._versions import parts
 from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage._identity import identity_of
 
@@ -278,10 +277,12 @@ async def _from_log(
                 break
             if skipped < len(block):
                 rest = EntryBlock.of(block[skipped:])
-                for part in parts(rest) if versions else [rest]:
-                    entries, verdicts = table.admit(
-                        part, versions.admit(part) if versions else None
-                    )
+                for part, unescaped, change in (
+                    split_by_version(rest) if versions else [(rest, rest, None)]
+                ):
+                    if versions is not None:
+                        versions.admit(unescaped, change)
+                    entries, verdicts = table.admit(part, unescaped)
                     table.answer(await machine.apply_chunk(entries), verdicts)
         if versions is not None:
             versions.report_replay()

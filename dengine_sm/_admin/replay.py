@@ -12,6 +12,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
+from itertools import chain
 from pathlib import Path
 
 import attrs
@@ -40,10 +41,11 @@ from dengine_sm.log._answer_comparison import (
     Told,
     checksums_of,
 )
+from dengine_sm.log._version_entries import split_by_version
 from dengine_sm.node._failed_command import FailedCommand
 from dengine_sm.node._replayed_answers import ANSWERS, StoredNotes, is_same_answer
 from dengine_sm.node._session_table import SessionTable
-from dengine_sm.node._versions import Versions, parts
+from dengine_sm.node._versions import Versions
 from dengine_sm.snapshots import PublishedSnapshot, sessions_in
 
 _NOTHING, _REJECTION, _VALUE = range(3)
@@ -151,8 +153,10 @@ class _Replay:
             if snapshot is not None:
                 runner.run(_load(machine, self._source.name, snapshot, scratch / "snapshot"))
             # The log is read outside the event loop, because a shared log runs its own.
-            for stored in (part for block in self._blocks(start) for part in parts(block)):
-                entries, _ = sessions.admit(stored, self._versions.admit(stored))
+            parts = chain.from_iterable(map(split_by_version, self._blocks(start)))
+            for stored, unescaped, change in parts:
+                self._versions.admit(unescaped, change)
+                entries, _ = sessions.admit(stored, unescaped)
                 try:
                     self._compare(entries, runner.run(machine.apply_chunk(entries)))
                 except BaseException as exc:

@@ -33,7 +33,10 @@ def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
         _turns_left, _polled_s, _cpu_s = 0, 0.0, 0.0
 
         def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-            if timeout == 0 and self._may_skip():
+            since_s = time.monotonic() - self._polled_s
+            may_skip = timeout == 0 and self._turns_left and since_s <= _UNPOLLED_S
+            # Soon after a poll, the system call for the CPU time is not needed.
+            if may_skip and (since_s < _SHORT_TURN_S or self._was_turn_short()):
                 self._turns_left -= 1
                 events = []
             else:
@@ -43,11 +46,7 @@ def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
             stay_in(pid)
             return events
 
-        def _may_skip(self) -> bool:
-            if not self._turns_left or (since_s := time.monotonic() - self._polled_s) > _UNPOLLED_S:
-                return False
-            if since_s < _SHORT_TURN_S:  # this saves the system call for the CPU time
-                return True
+        def _was_turn_short(self) -> bool:
             before_s, self._cpu_s = self._cpu_s, time.thread_time()
             return self._cpu_s - before_s < _SHORT_TURN_S
 

@@ -46,7 +46,7 @@ def _attach(name: str, module: Any) -> None:
             old_members(getattr(module, path.partition(":")[2]), kept, removed=removed)
     match name:
         case "contract":
-            module.Entry.__init__ = arguments.entry_constructor(module.Entry)
+            module.Entry.__init__ = arguments.entry_constructor(module.Entry.__init__)
         case "application":
             # That module's old names come from its package, which has only now finished loading.
             deprecation.loaded("dengine_sm.application._machine")

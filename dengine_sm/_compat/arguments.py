@@ -18,16 +18,8 @@ _DECLARED = ("durability", "limits", "keeps_state_in_memory", "detects_damage")
 _BACKEND = ("options", "durability", "contract_version", "summary", "limits", "workload")
 
 
-def entry_constructor(entry: Any) -> Callable[..., None]:
-    """Return an `__init__` that also takes `Entry(index, term, timestamp_ms, data)`.
-
-    An `Entry` is built for each command, so the result replaces the constructor. A wrapper around
-    the constructor would be slower.
-    """
-    fields = ("index", "term", "time_ms", "elapsed_ms", "data")
-    set_index, set_term, set_time, set_elapsed, set_data = (vars(entry)[f].__set__ for f in fields)
-    set_format = vars(entry)["format"].__set__
-    current = entry.__init__
+def entry_constructor(current: Callable[..., None]) -> Callable[..., None]:
+    """Return an `__init__` that also takes `Entry(index, term, timestamp_ms, data)`."""
 
     @functools.wraps(current)
     def construct(
@@ -47,12 +39,7 @@ def entry_constructor(entry: Any) -> Callable[..., None]:
                 raise TypeError("expected Entry(index, term, time_ms, elapsed_ms, data)")
             warn("Entry with one timestamp", "pass time_ms and elapsed_ms")
             time_ms, elapsed_ms, data = given[0], *given
-        set_index(self, index)
-        set_term(self, term)
-        set_time(self, time_ms)
-        set_elapsed(self, elapsed_ms)
-        set_data(self, data)
-        set_format(self, format)
+        current(self, index, term, time_ms, elapsed_ms, data, format=format)
 
     return construct
 

@@ -196,7 +196,7 @@ class SubclassAdapter(Adapter):
 
 
 class _Overridable:
-    """A descriptor that sends the lookup of an `Adapter` member to `SubclassAdapter.__getattr__`.
+    """A descriptor that looks an `Adapter` member up as `SubclassAdapter.__getattr__` does.
 
     The author's subclass or a test's patch may have replaced the member.
     """
@@ -205,7 +205,11 @@ class _Overridable:
         self._name = name
 
     def __get__(self, adapter: SubclassAdapter | None, owner: type) -> Any:
-        return getattr(Adapter, self._name) if adapter is None else adapter.__getattr__(self._name)
+        if adapter is None:
+            return getattr(Adapter, self._name)
+        # The lookup is repeated for each chunk, because a test may patch a machine that runs.
+        shared = vars(adapter.runner.cls).get(name := self._name)
+        return shared.of_node(adapter) if type(shared) is _SharedName else adapter.__getattr__(name)
 
 
 for _name in (*_REQUIRED, "handle_query", *DECLARATIONS):

@@ -27,6 +27,7 @@ from dengine_sm.contract import (
     Outcome,
     SnapshotMetadata,
 )
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     ContractViolationError,
     NotRunningError,
@@ -169,7 +170,8 @@ class Runner(ABC):
                 raise
             finally:
                 self.entry = None
-        self.last, self.elapsed_ms = entry.log_id, entry.elapsed_ms
+        self.last = chunk.last_id if type(chunk) is EntryBlock else entry.log_id
+        self.elapsed_ms = entry.elapsed_ms
         self.apply_s = self.clock() - began_s
         return results
 

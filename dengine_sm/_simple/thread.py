@@ -126,21 +126,22 @@ class MachineThread:
         # Under gevent the loop must not block. Another greenlet could fork during the wait, and the
         # child would then finish this turn of the event loop too.
         may_block = is_own_thread() and not is_patched()
-        done, is_awaited = asyncio.Event(), not may_block
+        done = None if may_block else asyncio.Event()
 
         def reply(outcome: T) -> None:
             outcomes.put(outcome)
-            if is_awaited:
+            if done is not None:
                 with suppress(RuntimeError):  # the event loop is closed
                     loop.call_soon_threadsafe(done.set)
 
         self.begin(function, reply)
-        if may_block:
-            # The outcome is put back, and not raised here, because it may itself be a
-            # `queue.Empty`.
-            with suppress(queue.Empty):
-                outcomes.put(outcomes.get(timeout=_BRIEF_S))
-            is_awaited = True  # before the check, so that a later reply wakes the loop
+        if done is None:
+            try:
+                outcome = outcomes.get(timeout=_BRIEF_S)
+            except queue.Empty:
+                done = asyncio.Event()  # before the check, so that a later reply wakes the loop
+            else:
+                return _result(outcome)
             if not outcomes.empty():
                 return _result(outcomes.get())
         try:

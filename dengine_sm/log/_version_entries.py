@@ -14,10 +14,12 @@ read the same two versions from both forms, and stop there.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.format_names import is_older
+from dengine_sm.entries import EntryBlock
 from dengine_sm.log._envelopes import Envelope
 
 _PREFIX = b"\xffdengine-sm " + bytes.fromhex("9d41c7e05b2af8366e13b4d97c08a25f")
@@ -69,6 +71,25 @@ def change_in(stored: bytes) -> Change | None:
         old, new = formats = decode(stored[len(_CHANGE) :])
         return Change(old, new, is_strict=isinstance(formats, dict))
     return None
+
+
+def split_by_version(stored: EntryBlock) -> list[tuple[EntryBlock, EntryBlock, Change | None]]:
+    """Cut a chunk before each version entry, so that each part has one version.
+
+    Returns:
+        For each part: its entries as they are stored, the same entries with their commands
+        unescaped, and the change of version with which the part begins, if any.
+    """
+    if not (reserved := reserved_in(stored.payloads)):
+        return [(stored, stored, None)]
+    unescaped = EntryBlock.of(stored[:])
+    for at in reserved:
+        unescaped.payloads[at] = unescape(stored.payloads[at])
+    changes = {0: None} | {at: one for at in reserved if (one := change_in(stored.payloads[at]))}
+    return [
+        (EntryBlock.of(stored[start:stop]), EntryBlock.of(unescaped[start:stop]), changes[start])
+        for start, stop in pairwise([*changes, len(stored)])
+    ]
 
 
 def first_change(stored: Iterable[bytes]) -> Change | None:

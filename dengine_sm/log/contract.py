@@ -43,7 +43,7 @@ class Batch:
 
     def add_many(self, commands: Sequence[bytes]) -> asyncio.Future[Sequence[ApplyResult]]:
         """Add consecutive commands; the future gets all their results."""
-        future: asyncio.Future[Sequence[ApplyResult]] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[Sequence[ApplyResult]] = asyncio.Future()
         start = len(self.commands)
         self.commands += commands
         self.callers += [None] * len(commands)

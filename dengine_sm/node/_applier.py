@@ -20,11 +20,11 @@ from dengine_sm.contract import ApplyResult, LogId, Outcome
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
 from dengine_sm.files import has_room, is_full_disk
-from dengine_sm.log._version_entries import Change, change_in
+from dengine_sm.log._version_entries import Change, split_by_version
 from dengine_sm.log.contract import Coming, Committed, PurgedError, SnapshotMark
 from dengine_sm.node._machine_manager import MachineManager, StateDamagedError
 from dengine_sm.node._proposer import Proposer
-from dengine_sm.node._versions import Versions, parts
+from dengine_sm.node._versions import Versions
 
 T = TypeVar("T")
 _Item: TypeAlias = Coming | Committed | SnapshotMark
@@ -213,8 +213,8 @@ class Applier:
                     continue
                 if is_shared:
                     self.chunk = Chunk(time.perf_counter(), self._delay_of(item.entries))
-                if manager.versions is not None:
-                    results = await self._apply_by_version(item.entries, manager.versions, ahead)
+                if (versions := manager.versions) is not None:
+                    results = await self._apply_by_version(item.entries, versions, ahead)
                     if item.batch is None and any(item.entries.payloads):
                         self.received_to = item.entries.last_id.index
                 elif renewals := manager.renewals_during(item.entries):
@@ -241,15 +241,16 @@ class Applier:
     async def _apply_by_version(
         self, entries: EntryBlock, versions: Versions, ahead: _ReadAhead
     ) -> Sequence[ApplyResult]:
+        """Apply a chunk to a custom machine, in parts that each have one version."""
         results: list[ApplyResult] = []
-        for part in parts(entries):
-            if self.before_version is not None and (change := change_in(part.payloads[0])):
+        for stored, unescaped, change in split_by_version(entries):
+            if self.before_version is not None and change is not None:
                 await ahead.beside(self.before_version(change))
-            elif self.before_replay is not None and versions.can_take_over and any(part.payloads):
+            elif self.before_replay is not None and versions.can_take_over and any(stored.payloads):
                 await ahead.beside(self.before_replay())
-            results += await self._manager.apply(part)
+            results += await self._manager.apply(stored, unescaped, change)
             self.work_s += self._manager.chunk_s
-            self.applied = part.last_id
+            self.applied = stored.last_id
         return results
 
     async def _note_progress(self) -> bool:

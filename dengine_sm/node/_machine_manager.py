@@ -38,7 +38,7 @@ from dengine_sm.files import is_full_disk
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._version_entries import change_in, reserved_in
+from dengine_sm.log._version_entries import Change, reserved_in
 from dengine_sm.log.contract import Committed
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory
@@ -100,8 +100,10 @@ class MachineManager:
         """What `machine` offers."""
         self.sessions = SessionTable()
         """Belongs to the machine that entries go to."""
+        self.is_custom = False
+        """Whether the open machine is a custom one, whose versions and sessions the node keeps."""
         self.versions: Versions | None = None
-        """Also belongs to that machine; only a custom one has versions."""
+        """The versions of the machine that entries go to; None unless that machine is custom."""
         self.answers: AnswerNotes | None = None
         """Only a custom machine has these too."""
         self.exchange: AnswerExchange | None = None
@@ -121,13 +123,10 @@ class MachineManager:
         self.source, self.directory, self.snapshots = source, directory, snapshots
         self.abilities, self.log, self._shared = abilities, abilities.log, abilities.shared
         self._rebuild: _Rebuild | None = None
+        self._recorded_version: str | None = None
+        """The version that this run has last recorded in the data directory for the state."""
         if (converting := abilities.conversion) is not None:
             converting.use_machine(source)
-
-    @property
-    def is_custom(self) -> bool:
-        """Whether the open machine is a custom one, whose versions and sessions the node keeps."""
-        return self.versions is not None
 
     @property
     def is_rebuilding(self) -> bool:
@@ -184,6 +183,7 @@ class MachineManager:
         path, stored_format, opened_by = directory.state, directory.format, directory.state_format
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
         self.versions = versions_of(source, directory, self.abilities.cluster)
+        self.is_custom = self.versions is not None
         reason = reason or await self._why_not_readable()
         if self.versions is not None:
             limits = Capabilities.of(source.sample(), source.name).limit_answers is not None
@@ -391,6 +391,7 @@ class MachineManager:
         own = format_of(machine)
         format = own if self.versions is None else as_custom(self.versions.entry_format)
         await in_thread(self.directory.use_state, path, self.source.name, format, sessions, own)
+        self._recorded_version = as_declared(format)
 
     async def record_version(self) -> None:
         """Correct the version that an empty state was given before the log had named its own."""
@@ -495,8 +496,10 @@ class MachineManager:
             return self.can.renewals_during(entries)
         return None
 
-    async def apply(self, entries: EntryBlock) -> Sequence[ApplyResult]:
-        """Apply a chunk, and check the answer.
+    async def apply(
+        self, stored: EntryBlock, unescaped: EntryBlock | None = None, change: Change | None = None
+    ) -> Sequence[ApplyResult]:
+        """Apply a chunk, and check the answer. A custom machine gets a part of `split_by_version`.
 
         Raises:
             StateDamagedError: the state has to be rebuilt.
@@ -505,23 +508,23 @@ class MachineManager:
         await self.applying.acquire()  # in half the time of `async with`
         try:
             machine, sessions, verdicts = self.target(), self.sessions, None
-            stored, change = entries, None
-            if self.versions is not None:
+            entries, versions = stored if unescaped is None else unescaped, self.versions
+            if versions is not None:
                 if machine is self.overwritten:
                     raise StateDamagedError(OVERWRITTEN)
-                if (change := change_in(stored.payloads[0])) and self.versions.counts(change):
+                if change is not None and versions.counts(change):
                     sessions.inherit_from(change.old)
-                entries = self.versions.admit(stored)
-                if entries.format != as_declared(self.directory.format):
+                versions.admit(entries, change)
+                if entries.format != self._recorded_version:
                     await self._record_version(machine)
             if self._has_envelopes(stored) or (change and (change.is_strict or sessions.is_used)):
                 entries, verdicts = await self._admit_to_sessions(stored, entries)
             sessions.index = entries.last_id.index
             try:
-                if not self.is_custom:
-                    results = await machine.apply_chunk(entries)
-                else:
+                if self.is_custom:
                     results, self.chunk_s = await apply_timed(machine, entries)
+                else:
+                    results = await machine.apply_chunk(entries)
             except BaseException as exc:
                 if self.is_custom and is_error(exc):
                     self._explain(entries, exc)
@@ -533,15 +536,15 @@ class MachineManager:
             if self.on_chunk is not None:
                 self.on_chunk(entries)
             # What this code makes of another version's command depends on where its state began.
-            if self.answers and self.versions and entries.format == self.versions.own:
-                self.answers.add(entries, results, self.versions.is_serving)
+            if self.answers and versions and entries.format == versions.own:
+                self.answers.add(entries, results, versions.is_serving)
             if verdicts and len(results) == len(entries):  # before a snapshot can save the table
                 results = sessions.answer(results, verdicts)
         except CorruptionError as exc:
             raise StateDamagedError(str(exc)) from exc
         finally:
             self.applying.release()
-        if len(results) != len(entries):
+        if len(results) != len(entries.payloads):
             expected = f"{len(entries)} results"
             raise self._violation("APPLY-1", expected, f"{len(results)} results", entries)
         if applied is not entries.last_id and applied != entries.last_id:

@@ -115,7 +115,7 @@ class Proposer:
         self, commands: Sequence[bytes]
     ) -> list[tuple[int, asyncio.Future[Sequence[ApplyResult]]]]:
         """Commit commands or envelopes in order; return the size and future of each append."""
-        if self._refusal is None:
+        if running_loop() is not self._loop and self._refusal is None:
             require_loop(self._loop)
         self._has_envelopes = self._has_envelopes or Envelope in map(type, commands)
         queue = self.queues[sum(map(len, commands)) > _LARGE_BYTES]
@@ -161,7 +161,6 @@ class Proposer:
             upgrade: returns the commands as they are stored; it keeps their number.
         """
         self._max_bytes = min(_MAX_BATCH_BYTES, self._log.max_append_bytes)
-        loop = asyncio.get_running_loop()
         while True:
             while queue.waiting:
                 if not self._resumed.is_set():
@@ -180,7 +179,7 @@ class Proposer:
                     self._note_failures(batch)
             if self.is_closed:
                 return
-            queue.wake = loop.create_future()
+            queue.wake = asyncio.Future()
             await queue.wake
 
     def _note_failures(self, latest: Batch) -> None:

@@ -38,10 +38,7 @@ def versions_of(
         return None
     # No format is a version too, if this backend has recorded it.
     is_recorded = data_dir.format or stored_by(data_dir.path) == source.name
-    recorded = data_dir.format if is_recorded else None
-    if log is None:
-        return Versions(machine, recorded)
-    return Versions(machine, recorded, log.named_version)
+    return Versions(machine, data_dir.format if is_recorded else None, log)
 
 
 async def begin_state(

@@ -7,15 +7,15 @@ there. So that this holds, a node takes no snapshot while the log has another ve
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from itertools import pairwise
+from collections.abc import Sequence
 
 from dengine_sm._base.format_names import as_declared, is_older
 from dengine_sm._loader.traits import traits_of
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageFormatError, UpgradeRequiredError
-from dengine_sm.log._version_entries import Change, VersionEntry, change_in, reserved_in, unescape
+from dengine_sm.log._abilities import ClusterLog
+from dengine_sm.log._version_entries import Change, VersionEntry
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -26,11 +26,11 @@ class Versions:
     Args:
         machine: declares the versions; it need not be started.
         recorded: the version that the data directory names, if any.
-        named: returns the version that a shared log names for its beginning, once that is read.
+        log: names the version of its first entries, once it has read the record of that version.
     """
 
     def __init__(
-        self, machine: object, recorded: str | None, named: Callable[[], str | None] = lambda: None
+        self, machine: object, recorded: str | None, log: ClusterLog | None = None
     ) -> None:
         self.own: str = getattr(machine, "snapshot_format", "")
         self.readable = {self.own, *getattr(machine, "readable_formats", ())}
@@ -38,7 +38,7 @@ class Versions:
         self._must_list = isinstance(machine, Adapter)
         """Other machines replay an unlisted version with a warning, as they did in 0.4.0."""
         self._is_strict, self._has_reported_sender = traits_of(machine).is_strict, False
-        self._recorded, self._stored_name = recorded and as_declared(recorded), named
+        self._recorded, self._log = recorded and as_declared(recorded), log
         self.is_serving = False
         """Whether the node has brought the log to its own version, and takes commands."""
         self.is_trial = False
@@ -56,7 +56,8 @@ class Versions:
         """The first and last index of the commands of other versions that this code has applied."""
 
     def _named(self) -> str | None:
-        return (name := self._stored_name()) and as_declared(name)
+        name = None if self._log is None else self._log.named_version()
+        return name and as_declared(name)
 
     def reads(self, stored: str) -> bool:
         """Tell whether this code lists the format of a stored snapshot as readable."""
@@ -150,21 +151,17 @@ class Versions:
             observed=needed,
         )
 
-    def admit(self, part: EntryBlock) -> EntryBlock:
-        """Note the next of `parts`, and return it as the machine gets it.
+    def admit(self, part: EntryBlock, change: Change | None) -> None:
+        """Note the next unescaped part from `split_by_version`, and set the format of its entries.
 
         Raises:
-            UpgradeRequiredError: this code must not apply it.
+            UpgradeRequiredError: this code must not apply the part.
         """
-        if reserved := reserved_in(part.payloads):
-            if (change := change_in(part.payloads[0])) and self.counts(change):
-                if self.stops_at(change):
-                    raise self.refusal(change.new)
-                self.report_replay()
-                self._known, self._has_changed = change.new, True
-            part = EntryBlock.of(part[:])
-            for at in reserved:
-                part.payloads[at] = unescape(part.payloads[at])
+        if change is not None and self.counts(change):
+            if self.stops_at(change):
+                raise self.refusal(change.new)
+            self.report_replay()
+            self._known, self._has_changed = change.new, True
         part.format = self.entry_format
         if part.format != self.own:
             self.require_supported()
@@ -173,7 +170,6 @@ class Versions:
                 self.require_listed(part.format)
                 first, _ = self.replayed.get(part.format, (part.first_index, 0))
                 self.replayed[part.format] = first, part.last_id.index
-        return part
 
     def _require_loaded(self, format: str) -> None:
         if self.load_error is not None:
@@ -199,7 +195,7 @@ class Versions:
     @property
     def entry_format(self) -> str:
         """`Entry.format`; nodes may name different ones of the versions with the same commands."""
-        return self.own if self.is_own else self.current
+        return self.own if (current := self.current) in self.alike else current
 
     def report_replay(self) -> None:
         """Warn of the commands of other versions that this code has applied."""
@@ -217,11 +213,3 @@ class Versions:
                 *(last, format),
             )
         self.replayed = {}
-
-
-def parts(block: EntryBlock) -> list[EntryBlock]:
-    """Cut a chunk before each version entry, so that each part has one version."""
-    cuts = [at for at in reserved_in(block.payloads) if at and change_in(block.payloads[at])]
-    if not cuts:
-        return [block]
-    return [EntryBlock.of(block[start:stop]) for start, stop in pairwise([0, *cuts, len(block)])]

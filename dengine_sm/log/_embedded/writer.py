@@ -110,8 +110,7 @@ class FileLog:
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Open and recover; see `CommitLog.open`."""
         self._clock, self._pid = clock, os.getpid()
-        self._loop = asyncio.get_running_loop()
-        self._tell = self._loop.call_soon_threadsafe
+        self._tell = asyncio.get_running_loop().call_soon_threadsafe
         self._worker = Worker("dengine-sm-log")
         try:
             await self._worker.run(lambda: self._open(is_new))
@@ -415,7 +414,7 @@ class FileLog:
                 yield self._queue.popleft()
             if self._broken is not None:
                 raise self._broken
-            self._arrived = self._loop.create_future()
+            self._arrived = asyncio.Future()
             await self._arrived
 
     def _wake_follower(self) -> None:
