@@ -18,7 +18,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._admin.recover import scratch_for
-from dengine_sm._base.format_names import as_declared, rename_advice, without_version
+from dengine_sm._base.format_names import as_declared, other_machine, without_version
 from dengine_sm._base.library_errors import is_error
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.short_traceback import one_line
@@ -183,11 +183,7 @@ class _Replay:
             newest, own = as_declared(self._format_at(starts[-1])), self._versions.own
             is_namesake = without_version(newest) == without_version(own)
             if not (is_namesake or newest in self._versions.readable):
-                raise ConfigError(
-                    f"the data has the format {newest!r}, but {self._source.name!r} writes "
-                    f"{own!r}; expected the --machine or --backend that wrote it"
-                    + rename_advice(newest, own)
-                )
+                raise ConfigError(other_machine("the data", newest, self._source.name, own))
             self._found.other_version = newest
             return None
         if (time_ms := self._since.time_ms) is None:

@@ -13,7 +13,7 @@ import attrs
 from dengine_sm._admin.recover import scratch_for
 from dengine_sm._backup.reader import DAMAGE, InContinuousBackup, despite_expiry, in_target
 from dengine_sm._base.deprecation import adapter
-from dengine_sm._base.format_names import check_known, rename_advice
+from dengine_sm._base.format_names import check_known, other_machine
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._history.archive import check_archive, unpack_backup
 from dengine_sm._history.source import LogPosition
@@ -52,11 +52,8 @@ class Installer:
                 self.skipped[index] = format
                 return
             if format.partition("/")[0] != readable[0].partition("/")[0]:
-                raise ConfigError(
-                    f"the snapshot has the format {format!r}, but {self.source.name!r} writes "
-                    f"{readable[0]!r}; expected the --machine or --backend that wrote it"
-                    + rename_advice(format, readable[0])
-                )
+                text = other_machine("the snapshot", format, self.source.name, readable[0])
+                raise ConfigError(text)
         with scratch_for(self.source) as scratch:
             try:
                 asyncio.run(try_install(self.source, snapshot, scratch / "trial"))

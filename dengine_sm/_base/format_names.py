@@ -99,6 +99,14 @@ def rename_advice(stored: str, own: str) -> str:
     )
 
 
+def other_machine(what: str, stored: str, name: str, own: str) -> str:
+    """Return the message of a tool whose machine `name` has not written the data that it reads."""
+    return (
+        f"{what} has the format {stored!r}, but {name!r} writes {own!r}; expected the --machine or "
+        f"--backend that wrote it{rename_advice(stored, own)}"
+    )
+
+
 def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
     """Refuse data in another version of the machine's own format, unless it is in `readable`.
 
