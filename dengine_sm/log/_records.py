@@ -75,14 +75,6 @@ from dengine_sm.log.store import Record
 _MAGIC, _ENVELOPES_MAGIC, _VERSION_MAGIC = _MAGICS = b"DSM2", b"DSM3", b"DSM5"
 SEAL = b"DSM0"
 """Ends a log: nodes, also those of 0.3.0, stop at a record of a version that they do not know."""
-_RETENTION = "retention"
-_SKIPPED = "skipped"
-_FORMAT, _VERSION = "format", "version"
-_AWAITS, _OFFERS = "awaits", "offers"
-_EXTRA = "extra"
-_DUTY = "duty"
-_ANSWERS, _ERASED, _RAISED = "answers/1", "erased", "raised"
-_HEADER = "header"
 _MARK_BYTES = 8
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
@@ -213,84 +205,88 @@ def pack_roll_call(node: str, *, is_question: bool) -> bytes:
 
 def pack_retention(node: str, retention: Retention) -> bytes:
     """Return a `state` record that sets the retention; 0.3.0 ignores it."""
-    return encode([node, _RETENTION, [*retention]])
+    return encode([node, "retention", [*retention]])
+
+
+def _state_in(record: Record) -> object:
+    """Return the decoded content of a `state` record; None for any other or unreadable record."""
+    with suppress(ValueError):
+        return decode(record.data) if record.kind == "state" else None
+    return None
 
 
 def retention_in(record: Record) -> Retention:
     """Return the retention that a record sets; the oldest possible one for any other record."""
-    with suppress(ValueError):
-        match decode(record.data) if record.kind == "state" else None:
-            case [_, "retention", [*fields]]:
-                return Retention(*fields)
+    match _state_in(record):
+        case [_, "retention", [*fields]]:
+            return Retention(*fields)
     return Retention()
 
 
 def pack_format(node: str, format: str) -> bytes:
     """Return a `state` record that names the state machine, for tools."""
-    return encode([node, _FORMAT, format])
+    return encode([node, "format", format])
 
 
 def pack_version(node: str, format: str) -> bytes:
     """Return a `state` record that names the log's first version; 0.4.0 ignores it."""
-    return encode([node, _VERSION, format])
+    return encode([node, "version", format])
 
 
 def pack_handover(node: str, index: int, *, is_offer: bool) -> bytes:
     """Return a `state` record of a node that awaits or offers the state before a version entry."""
-    return encode([node, _OFFERS if is_offer else _AWAITS, index])
+    return encode([node, "offers" if is_offer else "awaits", index])
 
 
 def pack_extra(node: str) -> bytes:
     """Return a `state` record that says that the next mark is not due to the log's growth."""
-    return encode([node, _EXTRA, None])
+    return encode([node, "extra", None])
 
 
 def pack_duty(node: str, duty: Duty, difference: str = "") -> bytes:
     """Return a `state` record that says what a host is doing; 0.5.0 ignores it."""
-    return encode([node, _DUTY, [*map(str, duty), *filter(None, [difference])]])
+    return encode([node, "duty", [*map(str, duty), *filter(None, [difference])]])
 
 
 def pack_answers(ranges: Sequence[Told]) -> bytes:
     """Return a `state` record of how one host has answered some entries; 0.7.0 ignores it."""
-    return encode([ranges[0].node, _ANSWERS, [[*one[:4]] for one in ranges]])
+    return encode([ranges[0].node, "answers/1", [[*one[:4]] for one in ranges]])
 
 
 def pack_raised(node: str, index: int) -> bytes:
     """Return a `state` record of the entry at which a node's machine has raised."""
-    return encode([node, _RAISED, index])
+    return encode([node, "raised", index])
 
 
 def pack_erased(node: str, index: int) -> bytes:
     """Return a `state` record of a purge that erases the entries up to an index."""
-    return encode([node, _ERASED, index])
+    return encode([node, "erased", index])
 
 
 def format_in(record: Record) -> str:
     """Return the format that a record names; nothing for any other record."""
-    with suppress(ValueError):
-        match decode(record.data) if record.kind == "state" else None:
-            case [_, "format", str(format)]:
-                return format
+    match _state_in(record):
+        case [_, "format", str(format)]:
+            return format
     return ""
 
 
 def pack_header(header: Header) -> bytes:
     """Return the `state` record of a header; 0.4.0 ignores it."""
-    return encode(["", _HEADER, [*map(str, header)]])
+    return encode(["", "header", [*map(str, header)]])
 
 
 def header_in(record: Record) -> Header | None:
     """Return the header in a record; None for any other record."""
-    with suppress(ValueError):
-        match decode(record.data) if record.kind == "state" else None:
-            case [_, "header", [str(name), str(place), str(origin), *_]]:
-                return Header(name, place, origin)
+    match _state_in(record):
+        case [_, "header", [str(name), str(place), str(origin), *_]]:
+            return Header(name, place, origin)
     return None
 
 
 def pack_skipped(node: str, indexes: Sequence[int]) -> bytes:
     """Return a `state` record of the marks at which a node takes no snapshot; 0.3.0 ignores it."""
-    return encode([node, _SKIPPED, indexes])
+    return encode([node, "skipped", indexes])
 
 
 @attrs.define
@@ -500,35 +496,35 @@ class RecordDecoder:
         if index == _ENVELOPES_MAGIC.decode():
             self.roll_call = {node} if checksum else {node, *self.roll_call}
             self.heard_at[node] = record.position
-        elif index == _RETENTION:
+        elif index == "retention":
             self.retention = max(self.retention, Retention(*checksum))
-        elif index == _FORMAT:
+        elif index == "format":
             self.format = checksum
-        elif index == _VERSION:
+        elif index == "version":
             self.first_version = checksum if self.first_version is None else self.first_version
-        elif index == _HEADER:
+        elif index == "header":
             self.header_at = record.position
-        elif index == _EXTRA:
+        elif index == "extra":
             self._is_next_extra = True
-        elif index == _DUTY:
+        elif index == "duty":
             if (duty := Duty(*checksum[:2])) != self.duties.get(node):
                 self.duties.pop(node, None)
                 self.duties[node] = duty
             self.differences[node] = "".join(checksum[2:3])
-        elif index == _ANSWERS:
+        elif index == "answers/1":
             self._answer_bytes += len(record.data) + _STORED_BYTES
             for told in (Told._make([*one[:4], node]) for one in checksum):
                 self.answered_to = max(self.answered_to, told.last)
                 self.on_answers(told)
-        elif index == _ERASED:
+        elif index == "erased":
             self.erased_to = max(self.erased_to, checksum)
-        elif index == _RAISED:
+        elif index == "raised":
             self.raised_at[node] = checksum
-        elif index in (_AWAITS, _OFFERS):
+        elif index in ("awaits", "offers"):
             if mark := self.marks.get(checksum):
                 mark.awaited_by.add(node)
-                mark.offered_by += [node] * (index == _OFFERS)
-        elif index == _SKIPPED:
+                mark.offered_by += [node] * (index == "offers")
+        elif index == "skipped":
             for skipped in self.marks.keys() & checksum:
                 self.marks[skipped].skipped_by.add(node)
         elif mark := self.marks.get(~index if type(index) is int and index < 0 else index):

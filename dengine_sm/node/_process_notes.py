@@ -18,7 +18,6 @@ from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 
 _FOLDER, _REPLICA, _CHECK = ".connect", "replica-", "check-"
-_HOLDER, _GAVE_WAY = "holder-", "gave-way-"
 _KEY = "deploy_progress"
 _MOST_READS = 5
 
@@ -26,9 +25,12 @@ _MOST_READS = 5
 class _Note:
     """A note of one connection; for one thread at a time."""
 
-    def __init__(self, data_dir: Path, prefix: str) -> None:
-        self._data_dir, self._prefix = data_dir, prefix
-        self._path = data_dir / _FOLDER / f"{prefix}{os.getpid()}-{os.urandom(4).hex()}"
+    _prefix: str
+    """What the file names of all notes of this kind begin with."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self._data_dir = data_dir
+        self._path = data_dir / _FOLDER / f"{self._prefix}{os.getpid()}-{os.urandom(4).hex()}"
         self._file: io.FileIO | None = None
 
     def _make_folder(self) -> None:
@@ -62,8 +64,7 @@ class _Note:
 class ReplicaWarning(_Note):
     """Says that a replica is nearly full, or outgrown."""
 
-    def __init__(self, data_dir: Path) -> None:
-        super().__init__(data_dir, _REPLICA)
+    _prefix = _REPLICA
 
     def show(self, text: str) -> None:
         """Replace the warning."""
@@ -73,8 +74,7 @@ class ReplicaWarning(_Note):
 class CheckNote(_Note):
     """Says how far the check of a deploy is."""
 
-    def __init__(self, data_dir: Path) -> None:
-        super().__init__(data_dir, _CHECK)
+    _prefix = _CHECK
 
     def show(self, progress: dict[str, Any] | None) -> None:
         """Replace the progress; None removes it."""
@@ -87,8 +87,7 @@ class CheckNote(_Note):
 class HolderNote(_Note):
     """Says that a worker has the directory's lock, from its node's start to the end of its stop."""
 
-    def __init__(self, data_dir: Path) -> None:
-        super().__init__(data_dir, _HOLDER)
+    _prefix = "holder-"
 
     def show(self) -> None:
         """Leave the note. It is empty, so that a full disk takes it."""
@@ -97,14 +96,13 @@ class HolderNote(_Note):
 
     def is_shown(self) -> bool:
         """Tell whether any live process has such a note."""
-        return bool(_notes(self._data_dir, _HOLDER))
+        return bool(_notes(self._data_dir, self._prefix))
 
 
 class GaveWayNote(_Note):
     """Says that a worker's code is a rollback, and leaves the node to the withdrawn release."""
 
-    def __init__(self, data_dir: Path) -> None:
-        super().__init__(data_dir, _GAVE_WAY)
+    _prefix = "gave-way-"
 
     def show(self, code: str) -> None:
         """Replace the description of the code."""
@@ -112,7 +110,7 @@ class GaveWayNote(_Note):
 
     def shown(self) -> list[str]:
         """Return the descriptions of all live processes."""
-        return _notes(self._data_dir, _GAVE_WAY)
+        return _notes(self._data_dir, self._prefix)
 
 
 def replica_warnings(data_dir: Path) -> list[str]:

@@ -13,7 +13,6 @@ from dengine_sm._base.format_names import (
     rename_advice,
 )
 from dengine_sm._base.installation import installed_entry_points
-from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.load import ON
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import CACHE_NAME
@@ -25,22 +24,6 @@ from dengine_sm.node import _formats as formats
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.plugins import GROUP
-
-
-async def open_directory(
-    directory: DataDirectory,
-    source: MachineSource,
-    abilities: LogAbilities,
-    require_data: bool,
-    now_ms: int,
-) -> None:
-    """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
-    # These checks precede the lock, which creates a file: a refused directory stays unchanged.
-    must_migrate = check_directory(directory, source, abilities)
-    await in_thread(directory.open, require_data)
-    # Asked again under the lock: another node may have migrated it meanwhile.
-    if must_migrate and formats.is_first_release(directory.path):
-        await adapter(EarlierDirectory).migrate(directory.path, source, now_ms)
 
 
 def check_directory(

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.service_decimals import starting_service
 from dengine_sm._base.threads import in_thread
@@ -34,10 +35,11 @@ from dengine_sm.node._commands.evaluation_context import NodeContext
 from dengine_sm.node._committer import Committer
 from dengine_sm.node._core import ANSWER_S, NodeCore
 from dengine_sm.node._decimal_check import check_decimal_context
+from dengine_sm.node._formats import EarlierDirectory, is_first_release
 from dengine_sm.node._last_snapshot import LastSnapshot
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._role import Role
-from dengine_sm.node._start_checks import open_directory
+from dengine_sm.node._start_checks import check_directory
 from dengine_sm.node._timer import run_timer
 from dengine_sm.node._upgrade import Upgrade
 
@@ -103,11 +105,17 @@ async def _try_start(core: NodeCore, data_dir: Path) -> None:
 
 
 async def _open_directory(core: NodeCore) -> None:
-    """Lock and check the data directory."""
-    if require_data := core.config.node.require_data:
+    """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
+    directory, require_data = core.directory, core.config.node.require_data
+    if require_data:
         await in_thread(core.check_required)
     now_ms = core.clock_source.wall_ms()
-    await open_directory(core.directory, core.source, core.log_abilities, require_data, now_ms)
+    # These checks precede the lock, which creates a file: a refused directory stays unchanged.
+    must_migrate = check_directory(directory, core.source, core.log_abilities)
+    await in_thread(directory.open, require_data)
+    # The format is read again under the lock: another node may have migrated it meanwhile.
+    if must_migrate and is_first_release(directory.path):
+        await adapter(EarlierDirectory).migrate(directory.path, core.source, now_ms)
     core.role.on_locked()
 
 
