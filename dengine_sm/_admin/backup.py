@@ -19,12 +19,12 @@ from dengine_sm.config import BackupSection, NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded import segment_paths
-from dengine_sm.node import _formats
 from dengine_sm.node._builder import NodeBuilder
-from dengine_sm.node._directory import DataDirectory, hand_to_owner
-from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
+from dengine_sm.node._state import formats as _formats
+from dengine_sm.node._state.data_directory import DataDirectory, hand_to_owner
+from dengine_sm.node._state.formats import EarlierDirectory
 from dengine_sm.snapshots import SnapshotStore
 
 

@@ -25,7 +25,7 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.errors import CommitLogError, SnapshotError, StorageError
 from dengine_sm.files import read_file, remove_directory, storage_errors, sync_path, write_file
-from dengine_sm.node._directory import MOVED, DataDirectory, hand_to_owner
+from dengine_sm.node._state.data_directory import MOVED, DataDirectory, hand_to_owner
 from dengine_sm.snapshots import PublishedSnapshot
 
 _FADE_S = 8.0

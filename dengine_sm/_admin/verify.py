@@ -22,10 +22,10 @@ from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageFormatError
 from dengine_sm.files import DirectoryLock, is_clutter, remove_directory, storage_errors
 from dengine_sm.log._embedded import check_log, segment_paths
-from dengine_sm.node import _formats
-from dengine_sm.node._directory import reached_in
-from dengine_sm.node._formats import EarlierDirectory, Finding
-from dengine_sm.node._trial_install import NotCheckedError, try_install
+from dengine_sm.node._snapshots.trial_install import NotCheckedError, try_install
+from dengine_sm.node._state import formats as _formats
+from dengine_sm.node._state.data_directory import reached_in
+from dengine_sm.node._state.formats import EarlierDirectory, Finding
 from dengine_sm.snapshots import ByteStream, PublishedSnapshot, SnapshotStore, describe
 
 

@@ -27,8 +27,8 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
+from dengine_sm.node._commands.session_table import RESULT_LOST, Refusal
 from dengine_sm.node._session import result_lost
-from dengine_sm.node._session_table import RESULT_LOST, Refusal
 
 _MAX_BATCH_BYTES = 1 << 20
 _GATHER_S = 0.002

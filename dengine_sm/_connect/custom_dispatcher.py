@@ -24,7 +24,7 @@ from dengine_sm._connect.waiters import Deadlines, Waiter, tell
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, NotRunningError, QueryError
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._reads import Asked
+from dengine_sm.node._reads.reads import Asked
 
 W = TypeVar("W", bound=Waiter)
 

@@ -29,10 +29,10 @@ from dengine_sm.errors import (
     StorageFormatError,
 )
 from dengine_sm.node import Node
-from dengine_sm.node._openings import opening_for, refusing_format
-from dengine_sm.node._reads import consistency_for
+from dengine_sm.node._commands.session_request import opening_for, refusing_format
+from dengine_sm.node._commands.session_table import Refusal
+from dengine_sm.node._reads.reads import consistency_for
 from dengine_sm.node._session import IS_CUSTOM
-from dengine_sm.node._session_table import Refusal
 
 
 class CustomRouter(Router):

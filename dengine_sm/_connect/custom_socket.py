@@ -21,10 +21,10 @@ from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown, QueryError
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
+from dengine_sm.node._commands.proposer import Proposer
+from dengine_sm.node._commands.session_table import Refusal
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._proposer import Proposer
-from dengine_sm.node._reads import Asked
-from dengine_sm.node._session_table import Refusal
+from dengine_sm.node._reads.reads import Asked
 from dengine_sm.server._http import brief_text
 
 Outcomes: TypeAlias = Sequence[ApplyResult | Exception]

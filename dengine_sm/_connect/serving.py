@@ -28,10 +28,10 @@ from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._outage import noted_cause
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._internal import build_as, core_of
-from dengine_sm.node._log_identity import replaced_log
 from dengine_sm.node._role import HeadStart, Role
+from dengine_sm.node._start.log_identity import replaced_log
+from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.rpc._listener import Listener
 from dengine_sm.server import Access, NodeServer
 from dengine_sm.server._server import check_server, configured_server

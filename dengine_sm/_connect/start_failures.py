@@ -27,7 +27,7 @@ from dengine_sm.errors import (
     UpgradeRequiredError,
 )
 from dengine_sm.files import is_full_disk
-from dengine_sm.node._failed_command import failed_command
+from dengine_sm.node._commands.failed_command import failed_command
 
 _AFTER_LASTING_MS = 10_000
 """After a lasting failure, only a call that comes so much later causes another start."""

@@ -38,7 +38,7 @@ from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log._space import measure, with_space
 from dengine_sm.log.contract import CommitLog, Committed, PurgedError
 from dengine_sm.log.store import LogStore, Member, MissingLogError, Place, Record, SupportsPeek
-from dengine_sm.node._formats import stored_formats
+from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 

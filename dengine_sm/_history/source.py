@@ -28,7 +28,7 @@ from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageE
 from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._formats import stored_formats
+from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 OLDEST = Moment(-1)

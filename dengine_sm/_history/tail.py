@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dengine_sm.contract import LogId
 from dengine_sm.log._embedded import Tail
-from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._state.data_directory import DataDirectory
 
 
 def tail_of(data_dir: Path, last: LogId) -> Tail:

@@ -38,7 +38,7 @@ from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageLockedError
 from dengine_sm.files import storage_errors
 from dengine_sm.node import NodeBuilder
-from dengine_sm.node._formats import Finding
+from dengine_sm.node._state.formats import Finding
 
 if TYPE_CHECKING:
     from dengine_sm._admin.verify import Installer

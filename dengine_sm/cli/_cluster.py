@@ -24,8 +24,8 @@ from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.node._builder import NodeBuilder
-from dengine_sm.node._directory import reached_in, stored_by
-from dengine_sm.node._formats import is_first_release, stored_formats
+from dengine_sm.node._state.data_directory import reached_in, stored_by
+from dengine_sm.node._state.formats import is_first_release, stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _STOP_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP

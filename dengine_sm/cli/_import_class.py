@@ -13,8 +13,8 @@ from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._loader.load import ON
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError
-from dengine_sm.node._directory import stored_by
-from dengine_sm.node._formats import stored_formats
+from dengine_sm.node._state.data_directory import stored_by
+from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins import GROUP
 
 

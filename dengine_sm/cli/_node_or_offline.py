@@ -51,9 +51,9 @@ from dengine_sm.errors import (
 )
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._directory import DataDirectory, stored_by
-from dengine_sm.node._formats import stored_formats
 from dengine_sm.node._process_notes import with_local_checks
+from dengine_sm.node._state.data_directory import DataDirectory, stored_by
+from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins import GROUP
 
 if TYPE_CHECKING:

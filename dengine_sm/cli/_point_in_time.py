@@ -16,7 +16,7 @@ from dengine_sm.cli._history_options import read_range
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._target import Target
 from dengine_sm.errors import ConfigError
-from dengine_sm.node._directory import stored_by
+from dengine_sm.node._state.data_directory import stored_by
 
 
 def rewind(

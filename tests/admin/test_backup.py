@@ -18,7 +18,7 @@ from dengine_sm._admin.verify import verify_directory
 from dengine_sm.cli import _exit_codes
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.node._directory import stored_by
+from dengine_sm.node._state.data_directory import stored_by
 from dengine_sm.snapshots import verify_archive
 
 

@@ -101,7 +101,9 @@ def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
     ("backend", "step"),
     [
         ("file", "log.files FileLog._purge"),
-        pytest.param("sqlite", "node._defragment _Backlog.apply_to", marks=pytest.mark.exhaustive),
+        pytest.param(
+            "sqlite", "node._state.defragment _Backlog.apply_to", marks=pytest.mark.exhaustive
+        ),
         pytest.param("lmdb", "snapshots SnapshotStore.remove", marks=pytest.mark.exhaustive),
         ("rocksdb", "node.host MachineManager._use"),
     ],

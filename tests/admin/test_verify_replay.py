@@ -17,7 +17,7 @@ from support.wallets import node_of, wallet
 
 from dengine_sm import Rejected, connect
 from dengine_sm.log import _answer_exchange
-from dengine_sm.node._replayed_answers import ANSWERS
+from dengine_sm.node._versions.replayed_answers import ANSWERS
 
 pytestmark = pytest.mark.usefixtures("prompt_departures")
 NOT_COMPARED = 7

@@ -20,8 +20,8 @@ from dengine_sm._history.source import range_of
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.node._continuous_backup import Shipped
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._shipped import Shipped
 
 INTERVAL_S = BackupSection().interval_s
 _METHODS = ("create", "read", "list", "delete", "list_from", "delete_many")

@@ -43,7 +43,7 @@ from dengine_sm.application._runtime import maintenance
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.node._snapshots.snapshotter import Snapshotter
 
 PASSWORD = "hunter2"
 CLUB = "--machine", f"{__name__}:Club"

@@ -17,7 +17,7 @@ from support.urls import url as url
 from support.wallets import node_of, wallet
 
 from dengine_sm import ClientError, DEngineError, ProposalOutcomeUnknown, Rejected, connect
-from dengine_sm.node import _remedy
+from dengine_sm.node._commands import remedy as _remedy
 
 
 def stop_with(command, where, earlier=1, **options):

@@ -161,7 +161,7 @@ def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkey
     cli("restore", data, "--target", tmp_path / "restored")
     in_a_copy = counts(shutil.copytree(data, tmp_path / "copy", ignore=lambda *_: [".connect"]))
     with monkeypatch.context() as patch:
-        patch.setattr("dengine_sm.node._directory._boot_id", lambda: "another")
+        patch.setattr("dengine_sm.node._state.data_directory._boot_id", lambda: "another")
         after_a_reboot = counts(data)
     with service_in(data, backend):
         after_the_takeover = counts(data)

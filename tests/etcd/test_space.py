@@ -20,7 +20,7 @@ from dengine_sm._admin.verify import check_backup
 from dengine_sm.errors import NotRunningError, SnapshotError, StorageError
 from dengine_sm.kv import Compact, CompareAndSwap, Delete, Put, encode_command
 from dengine_sm.node import Node
-from dengine_sm.node._defragment import Defragmenter
+from dengine_sm.node._state.defragment import Defragmenter
 
 
 async def write_numbers(node: Node, written: list[bytes]) -> None:
@@ -87,7 +87,7 @@ async def test_a_failed_defragmentation_keeps_the_old_state(
 async def test_a_new_state_that_misses_writes_is_not_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.node._defragment._BACKLOG_BYTES", 0)
+    monkeypatch.setattr("dengine_sm.node._state.defragment._BACKLOG_BYTES", 0)
     written: list[bytes] = []
     async with node_on(tmp_path, "journal") as node:
         writing = asyncio.create_task(write_numbers(node, written))

@@ -4,11 +4,12 @@ from contextlib import AsyncExitStack
 
 import pytest
 from conformance.stores import Unsynced
+from support.polling import until_async
+from support.wallets import crash, node_of
+
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
-from support.polling import until_async
-from support.wallets import crash, node_of
 
 FOR_EVER_S = 3600
 
@@ -32,7 +33,7 @@ class Prompt(Unsynced):
 def _short_polls(monkeypatch):
     for name in (
         "node._snapshotter._POLL_S",
-        "node._snapshot_turns._POLL_S",
+        "node._snapshots.turns._POLL_S",
         "log._membership._BEAT_S",
     ):
         monkeypatch.setattr(f"dengine_sm.{name}", 0.02)

@@ -21,7 +21,7 @@ from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._records import pack_answers
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Place, StoreFullError, StoreUnavailableError
-from dengine_sm.node import _remedy
+from dengine_sm.node._commands import remedy as _remedy
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import DEFAULT_ROLE, Role

@@ -14,7 +14,7 @@ from support import victim
 from support.nodes import BACKENDS, node_on
 
 from dengine_sm.errors import DataLossError
-from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._state.data_directory import DataDirectory
 
 Damage = Callable[[Path], object]
 

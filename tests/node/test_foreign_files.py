@@ -18,7 +18,7 @@ from dengine_sm._admin.verify import verify_directory
 from dengine_sm.cli import _exit_codes
 from dengine_sm.errors import DataLossError
 from dengine_sm.files import remove_directory
-from dengine_sm.node._formats import stored_formats
+from dengine_sm.node._state.formats import stored_formats
 
 
 async def fill(directory: Path, backend: str = "file", rounds: int = 3) -> None:

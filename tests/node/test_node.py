@@ -29,8 +29,8 @@ from dengine_sm.errors import (
 from dengine_sm.kv import CompareAndSwap, KeyValueStateMachine, Put, encode_command
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._directory import stored_by
-from dengine_sm.node._machine_manager import MachineSource
+from dengine_sm.node._state.data_directory import stored_by
+from dengine_sm.node._state.machine_manager import MachineSource
 from dengine_sm.snapshots import SnapshotStore
 
 

@@ -30,9 +30,9 @@ from dengine_sm.config import NodeSection
 from dengine_sm.entries import EntryBlock
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node import _replayed_answers
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._replayed_answers import ANSWERS, AnswerNotes
+from dengine_sm.node._versions import replayed_answers as _replayed_answers
+from dengine_sm.node._versions.replayed_answers import ANSWERS, AnswerNotes
 from dengine_sm.server._monitoring import Monitoring
 
 

@@ -243,7 +243,7 @@ async def test_a_silent_host_keeps_its_turn_only_for_a_while(start, machine, mon
     index = await work(other)
     await until_async(lambda: core_of(other).snapshotter.turns._silent_s.get(name, 0) > 0.05)
     assert saved_by(machine) == []
-    monkeypatch.setattr("dengine_sm.node._snapshot_turns._SILENCE_S", 0)
+    monkeypatch.setattr("dengine_sm.node._snapshots.turns._SILENCE_S", 0)
 
     await settled(other, index)
 
@@ -302,7 +302,7 @@ async def kill(node):
 @pytest.mark.slow
 async def test_a_host_that_was_just_killed_is_left_no_snapshot(start, machine, monkeypatch):
     monkeypatch.setattr(
-        "dengine_sm.node._last_snapshot._ANSWER_S", 0.1
+        "dengine_sm.node._snapshots.at_stop._ANSWER_S", 0.1
     )  # it is still a member then
     killed, last = [await start(name, machine) for name in "ab"]
     await last.propose(b"add 1")

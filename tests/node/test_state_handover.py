@@ -178,7 +178,7 @@ async def test_the_upgrade_proceeds_if_no_snapshot_can_come(start, monkeypatch, 
             raise SnapshotError("the disk is full")
         return await Wallet.generate_snapshot_data(self, directory, last_included)
 
-    monkeypatch.setattr("dengine_sm.node._upgrade._REHEARSAL_S", 3600)
+    monkeypatch.setattr("dengine_sm.node._versions.upgrade._REHEARSAL_S", 3600)
     if cause == "save fails":
         old = await start("a", wallet(1, generate_snapshot_data=save))
     else:

@@ -13,9 +13,9 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.shared import SharedLog
+from dengine_sm.node._commands.session_request import opening_for
+from dengine_sm.node._commands.session_table import SessionTable
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._openings import opening_for
-from dengine_sm.node._session_table import SessionTable
 
 
 class Plain:

@@ -11,8 +11,8 @@ from support.sums import Sum
 
 from dengine_sm import CorruptionError, NotRunningError, QueryError
 from dengine_sm._base import threads
-from dengine_sm.node import _watched_queries
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._reads import watched_queries as _watched_queries
 
 only_simple = pytest.mark.parametrize("rig", ["simple"], indirect=True)
 

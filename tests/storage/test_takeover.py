@@ -15,7 +15,7 @@ from support.nodes import BACKENDS, node_on
 from support.polling import until, until_async
 
 from dengine_sm.errors import DEngineError
-from dengine_sm.node import _machine_manager
+from dengine_sm.node._state import machine_manager as _machine_manager
 from dengine_sm.storage import _store
 from dengine_sm.storage._seal_and_scrub import may_check_later
 

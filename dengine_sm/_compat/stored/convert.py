@@ -20,7 +20,7 @@ from dengine_sm.contract import SnapshotMetadata, StateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, SnapshotError
 from dengine_sm.files import remove_directory
-from dengine_sm.node._machine_manager import MachineSource
+from dengine_sm.node._state.machine_manager import MachineSource
 from dengine_sm.snapshots import ByteStream, PublishedSnapshot, SnapshotStore, checksum_of
 
 logger = logging.getLogger("dengine_sm.upgrade")

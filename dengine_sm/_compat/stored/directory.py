@@ -35,8 +35,8 @@ from dengine_sm.files import (
     sync_path,
 )
 from dengine_sm.log._embedded import _lost, create_log
-from dengine_sm.node._formats import UPGRADING, Finding
-from dengine_sm.node._machine_manager import MachineSource
+from dengine_sm.node._state.formats import UPGRADING, Finding
+from dengine_sm.node._state.machine_manager import MachineSource
 
 _KEPT = "before-upgrade"
 _PARTS = ("log", "snapshots", "state_machine")

@@ -19,9 +19,9 @@ from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.files import storage_errors
 from dengine_sm.log._retention import LEAST, covering, kept_count, published_count
 from dengine_sm.log._space import StoreSpace, Wanted
-from dengine_sm.node._machine_manager import MachineManager
 from dengine_sm.node._role import Role
 from dengine_sm.node._snapshots.newest import NewestSnapshot
+from dengine_sm.node._state.machine_manager import MachineManager
 from dengine_sm.snapshots import PublishedSnapshot
 
 _RETENTION_S = 10.0

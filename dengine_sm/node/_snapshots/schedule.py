@@ -18,10 +18,10 @@ from dengine_sm._base.ticks import until_tick
 from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError, NotRunningError
-from dengine_sm.node._applier import Applier
-from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._commands.applier import Applier
+from dengine_sm.node._snapshots.snapshotter import Snapshotter
 from dengine_sm.node._snapshots.when_due import Handover, Reason, Serving, Stopping, why_due
-from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.node._state.machine_manager import MachineManager
 from dengine_sm.storage._machine import damage_in
 
 _POLL_S = 0.5

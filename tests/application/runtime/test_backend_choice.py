@@ -26,7 +26,7 @@ from dengine_sm.errors import (
     ConfigError,
     PluginError,
 )
-from dengine_sm.node._directory import stored_by
+from dengine_sm.node._state.data_directory import stored_by
 
 ENGINES = {"sqlite": "SQLiteEngine", "lmdb": "LMDBEngine", "rocksdb": "RocksDBEngine"}
 SHOP = "support.applications:Inventory"

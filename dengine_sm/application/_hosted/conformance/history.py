@@ -34,7 +34,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded import read_sound
-from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 from dengine_sm.storage._overlay import Patched
 

@@ -19,8 +19,8 @@ from dengine_sm.application._hosted.connect.local_reads import LocalReader
 from dengine_sm.application._hosted.connect.preparation import Preparation
 from dengine_sm.config import StateMachineSection
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._directory import stored_by
 from dengine_sm.node._internal import machine_of
+from dengine_sm.node._state.data_directory import stored_by
 
 
 @attrs.frozen

@@ -62,10 +62,10 @@ from dengine_sm.errors import (
 )
 from dengine_sm.log._embedded import SyncedEnd, Tail
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._directory import stored_by
 from dengine_sm.node._internal import machine_of
 from dengine_sm.node._process_notes import ReplicaWarning
-from dengine_sm.node._reads import contained
+from dengine_sm.node._reads.reads import contained
+from dengine_sm.node._state.data_directory import stored_by
 
 T = TypeVar("T")
 

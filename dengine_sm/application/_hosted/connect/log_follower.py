@@ -35,7 +35,7 @@ from dengine_sm.log._retry import PAUSE_S, RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
 from dengine_sm.log.store import LogStore, Place, Record, StoreUnavailableError
-from dengine_sm.node._log_identity import replaced_log
+from dengine_sm.node._start.log_identity import replaced_log
 from dengine_sm.snapshots import SnapshotStore
 
 _READ_TIMEOUT_S = 30.0

@@ -38,8 +38,8 @@ from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.node import NodeBuilder
-from dengine_sm.node._directory import stored_by
 from dengine_sm.node._process_notes import CheckNote
+from dengine_sm.node._state.data_directory import stored_by
 
 _FOLLOW_S, _SILENT_S = 0.1, 5.0
 _ANSWER_S = 60.0

@@ -32,7 +32,7 @@ from dengine_sm.application._hosted.connect.follower_view import TailedState
 from dengine_sm.application._hosted.connect.replica import require_readable
 from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
 from dengine_sm.errors import StorageError
-from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.storage._closable import ClosableView
 from dengine_sm.storage._store import directory_bytes
 from dengine_sm.storage.engine import View

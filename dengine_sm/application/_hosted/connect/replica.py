@@ -34,8 +34,8 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._directory import DataDirectory, is_only_restored
-from dengine_sm.node._formats import stored_formats
+from dengine_sm.node._state.data_directory import DataDirectory, is_only_restored
+from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage._memory import MemoryEngine, estimated_bytes
 from dengine_sm.storage._rows import SNAPSHOT_FILE, read_rows

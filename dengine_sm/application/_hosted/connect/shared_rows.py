@@ -14,7 +14,7 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import destroy_method
 from dengine_sm.errors import StorageError
 from dengine_sm.files import storage_errors
-from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._state.data_directory import DataDirectory, stored_by
 from dengine_sm.plugins import Backend, find, structure_options
 from dengine_sm.storage._seal_and_scrub import may_read_unchecked
 from dengine_sm.storage._shared import CheckedReader

@@ -25,15 +25,15 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import remove_directory, storage_errors
 from dengine_sm.log._abilities import ClusterLog
-from dengine_sm.node._applier import Applier
-from dengine_sm.node._machine_manager import MachineManager
-from dengine_sm.node._rebuild import fetch_snapshot
+from dengine_sm.node._commands.applier import Applier
 from dengine_sm.node._role import Role
-from dengine_sm.node._snapshot_turns import Turns
 from dengine_sm.node._snapshots.newest import NewestSnapshot
 from dengine_sm.node._snapshots.retention import Purger
+from dengine_sm.node._snapshots.trial_install import Trials
+from dengine_sm.node._snapshots.turns import Turns
 from dengine_sm.node._snapshots.when_due import STEPS
-from dengine_sm.node._trial_install import Trials
+from dengine_sm.node._state.machine_manager import MachineManager
+from dengine_sm.node._state.rebuild import fetch_snapshot
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 logger = logging.getLogger("dengine_sm.snapshots")

@@ -62,7 +62,7 @@ from dengine_sm.files import (
     write_file,
 )
 from dengine_sm.log._embedded import is_unfinished, segment_paths
-from dengine_sm.node._replayed_answers import ANSWERS
+from dengine_sm.node._versions.replayed_answers import ANSWERS
 from dengine_sm.snapshots import SnapshotStore, unknown_version
 from dengine_sm.storage._descriptors import sync_state
 from dengine_sm.storage._identity import IDENTITY_FILE as _STATE_ID

@@ -20,7 +20,7 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
-from dengine_sm.node._proposer import all_or_unknown, not_bytes
+from dengine_sm.node._commands.proposer import all_or_unknown, not_bytes
 
 _RETRY_S = 1.0
 

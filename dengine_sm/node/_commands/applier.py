@@ -22,9 +22,9 @@ from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, Sto
 from dengine_sm.files import has_room, is_full_disk
 from dengine_sm.log._version_entries import Change, split_by_version
 from dengine_sm.log.contract import Coming, Committed, PurgedError, SnapshotMark
-from dengine_sm.node._machine_manager import MachineManager, StateDamagedError
-from dengine_sm.node._proposer import Proposer
-from dengine_sm.node._versions import Versions
+from dengine_sm.node._commands.proposer import Proposer
+from dengine_sm.node._state.machine_manager import MachineManager, StateDamagedError
+from dengine_sm.node._versions.versions import Versions
 
 T = TypeVar("T")
 _Item: TypeAlias = Coming | Committed | SnapshotMark

@@ -14,8 +14,8 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import StateMachine, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError, SnapshotError
-from dengine_sm.node._machine_manager import MachineManager
-from dengine_sm.node._rebuild import begin_state
+from dengine_sm.node._state.machine_manager import MachineManager
+from dengine_sm.node._state.rebuild import begin_state
 
 _BACKLOG_BYTES = 256 << 20
 """Most commands that are kept in memory for the new state of a defragmentation."""

@@ -7,9 +7,9 @@ from typing import Any
 
 from dengine_sm._backup.protocols import Gate
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.node._applier import Applier
-from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.node._commands.applier import Applier
+from dengine_sm.node._snapshots.snapshotter import Snapshotter
+from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.snapshots import PublishedSnapshot
 
 

@@ -17,8 +17,8 @@ from dengine_sm._base.platform import is_daemonic
 from dengine_sm.errors import DEngineError
 from dengine_sm.log._abilities import ClusterLog
 from dengine_sm.log._records import Activity, Duty
-from dengine_sm.node._applier import Applier
-from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._commands.applier import Applier
+from dengine_sm.node._state.machine_manager import MachineManager
 
 _POLL_S = 0.2
 _SILENCE_S = 30.0

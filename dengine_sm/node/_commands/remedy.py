@@ -17,9 +17,9 @@ import attrs
 from dengine_sm._base.short_traceback import short_traceback
 from dengine_sm.config import NodeConfig
 from dengine_sm.log.store import StoreFullError
-from dengine_sm.node._directory import is_only_restored
-from dengine_sm.node._failed_command import FailedCommand
-from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._commands.failed_command import FailedCommand
+from dengine_sm.node._state.data_directory import is_only_restored
+from dengine_sm.node._state.machine_manager import MachineManager
 
 _SEARCH_S = 5.0
 """Longer than a node that is gone still counts as a member."""

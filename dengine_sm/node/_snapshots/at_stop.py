@@ -14,11 +14,11 @@ import attrs
 
 from dengine_sm.errors import DEngineError
 from dengine_sm.log.contract import Batch
-from dengine_sm.node._applier import Applier
-from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._commands.applier import Applier
 from dengine_sm.node._role import Role
+from dengine_sm.node._snapshots.snapshotter import Snapshotter
 from dengine_sm.node._snapshots.when_due import Leaving, Reason, why_due
-from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.node._state.machine_manager import MachineManager
 
 _ANSWER_S = 3.0
 """How long a stopping node waits for a sign of the hosts that remain, before it saves itself."""

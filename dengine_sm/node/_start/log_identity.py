@@ -13,7 +13,7 @@ from dengine_sm.errors import CommitLogError, ConfigError, DataLossError, Storag
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._local_metadata import LocalMetadata
-from dengine_sm.node._directory import DIVERGED, DataDirectory
+from dengine_sm.node._state.data_directory import DIVERGED, DataDirectory
 
 _UNUSED_DAYS = 7
 

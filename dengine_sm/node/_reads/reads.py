@@ -28,8 +28,8 @@ from dengine_sm.errors import (
     UnsupportedError,
 )
 from dengine_sm.log.contract import SharedCommitLog
-from dengine_sm.node._applier import Applier
-from dengine_sm.node._machine_manager import MachineManager
+from dengine_sm.node._commands.applier import Applier
+from dengine_sm.node._state.machine_manager import MachineManager
 
 A = TypeVar("A")
 T = TypeVar("T")

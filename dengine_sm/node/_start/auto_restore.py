@@ -48,9 +48,9 @@ from dengine_sm.config import BackupSection, HistorySection, NodeConfig
 from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, NotRunningError
 from dengine_sm.files import remove_directory
 from dengine_sm.log.contract import Batch, CommitLog
-from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._role import Role
-from dengine_sm.node._start_checks import check_formats
+from dengine_sm.node._start.checks import check_formats
+from dengine_sm.node._state.data_directory import DataDirectory
 
 
 def check_setting(config: NodeConfig, has_own_log: bool) -> None:

@@ -22,7 +22,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import read_file, storage_errors
 from dengine_sm.log._embedded import check_version
-from dengine_sm.node._directory import DataDirectory, _read_record
+from dengine_sm.node._state.data_directory import DataDirectory, _read_record
 from dengine_sm.snapshots import describe
 
 UPGRADING = "upgrade-in-progress"

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from dengine_sm._base.clock import LogClock
 from dengine_sm.errors import DEngineError
-from dengine_sm.node._applier import Applier
+from dengine_sm.node._commands.applier import Applier
 
 _TICKS_AT_ONCE = 8
 _LONGEST_GAP_MS = 60_000

@@ -13,9 +13,9 @@ from dengine_sm._base.signatures import offered
 from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._loader.capabilities import Capabilities, SupportsReadSets
 from dengine_sm.contract import ApplyResult, ReadConsistency
-from dengine_sm.node import _timer
+from dengine_sm.node._commands import timers as _timer
 from dengine_sm.node._core import NodeCore
-from dengine_sm.node._reads import contained
+from dengine_sm.node._reads.reads import contained
 from dengine_sm.node._session import Once, Session, session_for
 
 if TYPE_CHECKING:

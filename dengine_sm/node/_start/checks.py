@@ -20,9 +20,9 @@ from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import ConfigError, DataLossError
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.node import _formats as formats
-from dengine_sm.node._directory import DataDirectory, stored_by
-from dengine_sm.node._formats import EarlierDirectory
+from dengine_sm.node._state import formats
+from dengine_sm.node._state.data_directory import DataDirectory, stored_by
+from dengine_sm.node._state.formats import EarlierDirectory
 from dengine_sm.plugins import GROUP
 
 

@@ -23,11 +23,11 @@ from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnkn
 from dengine_sm.log._abilities import ClusterLog
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.contract import Batch
-from dengine_sm.node._applier import Applier, SupersededError
-from dengine_sm.node._machine_manager import MachineManager
-from dengine_sm.node._proposer import Proposer
-from dengine_sm.node._snapshotter import Snapshotter
-from dengine_sm.node._versions import Versions
+from dengine_sm.node._commands.applier import Applier, SupersededError
+from dengine_sm.node._commands.proposer import Proposer
+from dengine_sm.node._snapshots.snapshotter import Snapshotter
+from dengine_sm.node._state.machine_manager import MachineManager
+from dengine_sm.node._versions.versions import Versions
 
 _HANDOVER_S = 300.0
 """How long a node waits for the snapshot of other nodes that are live."""

@@ -40,22 +40,22 @@ from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import Change, reserved_in
 from dengine_sm.log.contract import Committed
-from dengine_sm.node import _formats as formats
-from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._failed_command import FailedCommand, locate
-from dengine_sm.node._formats import EarlierDirectory
-from dengine_sm.node._rebuild import (
+from dengine_sm.node._commands.failed_command import FailedCommand, locate
+from dengine_sm.node._commands.session_table import SessionTable, Verdict
+from dengine_sm.node._role import HeadStart
+from dengine_sm.node._start.checks import refuse_ahead
+from dengine_sm.node._state import formats
+from dengine_sm.node._state.data_directory import DataDirectory
+from dengine_sm.node._state.formats import EarlierDirectory
+from dengine_sm.node._state.rebuild import (
     begin_state,
     fetch_snapshot,
     refuse_gap,
     version_after,
     versions_of,
 )
-from dengine_sm.node._replayed_answers import AnswerNotes
-from dengine_sm.node._role import HeadStart
-from dengine_sm.node._session_table import SessionTable, Verdict
-from dengine_sm.node._start_checks import refuse_ahead
-from dengine_sm.node._versions import Versions
+from dengine_sm.node._versions.replayed_answers import AnswerNotes
+from dengine_sm.node._versions.versions import Versions
 from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage._optional import SupportsSize
 from dengine_sm.storage._seal_and_scrub import unseal

@@ -13,9 +13,9 @@ from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._log_identity import check_create
 from dengine_sm.node._node import Node
-from dengine_sm.node._start_checks import check_directory
+from dengine_sm.node._start.checks import check_directory
+from dengine_sm.node._start.log_identity import check_create
 
 
 def problems_of_start(node: Node) -> Iterator[str]:

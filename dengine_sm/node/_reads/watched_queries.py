@@ -20,8 +20,8 @@ from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._simple.adapter import has_thread
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import DEngineError, QueryError
-from dengine_sm.node._applier import Applier
-from dengine_sm.node._reads import Reads, answer_of
+from dengine_sm.node._commands.applier import Applier
+from dengine_sm.node._reads.reads import Reads, answer_of
 
 Answer: TypeAlias = bytes | str
 """The machine's answer, or the text of its `QueryError`."""

@@ -29,7 +29,7 @@ from dengine_sm._simple.adapter import Adapter, loads_verified_copy
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import CorruptionError, SnapshotError
 from dengine_sm.files import is_full_disk, make_directory
-from dengine_sm.node._machine_manager import OVERWRITTEN, MachineManager
+from dengine_sm.node._state.machine_manager import OVERWRITTEN, MachineManager
 from dengine_sm.snapshots import PublishedSnapshot
 
 _SPARE_BYTES = 32 << 20
