@@ -1,4 +1,14 @@
-"""A node: one state machine on one commit log."""
+"""A node: one state machine on one commit log.
+
+_builder.py, _node.py   `NodeBuilder` and `Node`
+_core.py                the parts of a node, its failure and its stop
+_start/                 the steps of a start, and what a start restores or refuses
+_commands/              the way of a command: evaluating, proposing and applying it
+_reads/                 reads, queries and watched queries
+_state/                 the machine in use, its rebuilding, and the data directory
+_snapshots/             when a snapshot is due, how it is taken, and what is purged after it
+_versions/              the versions, upgrades and replayed answers of a custom machine
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The way of a command through a node, in the order in which it passes the files.
 
-session.py             a caller's session, in which a repeated command runs only once
+node_methods.py        the methods of `Node` that commit commands, and those that call a `Machine`
+session_request.py     the request with which a caller asks for a session
 committer.py           has a `Machine` evaluate the command before it is logged
 evaluation_context.py  what the evaluator of a `Machine` may ask of its node
 proposer.py            batches commands into appends to the log

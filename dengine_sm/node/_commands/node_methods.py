@@ -13,7 +13,7 @@ from dengine_sm._base.signatures import offered
 from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._loader.capabilities import Capabilities, SupportsReadSets
 from dengine_sm.contract import ApplyResult, ReadConsistency
-from dengine_sm.node._commands import timers as _timer
+from dengine_sm.node._commands import timers
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._reads.reads import contained
 from dengine_sm.node._session import Once, Session, session_for
@@ -74,7 +74,7 @@ class ProposalMethods:
 
         The node does this by itself when something is due and nobody writes.
         """
-        await _timer.tick(self._core.applier, self._core.entrance().propose_many)
+        await timers.tick(self._core.applier, self._core.entrance().propose_many)
 
     @property
     def machine_class(self) -> type[dengine_sm.Machine]:
