@@ -1,8 +1,11 @@
-"""The commands of one connection to a custom state machine, and the rules for repeating them.
+"""The queue through which every command of a connection passes, and all the rules of its retries.
 
-Callers append to one queue, and one coroutine sends all that waits as a batch. A command that may
-have run is repeated only in its session, so that it commits once (Ongaro's dissertation §6.3). The
-node remembers one result for each session, so each command of a batch has a session of its own.
+Callers append to the queue, and one coroutine sends all waiting commands as a batch. `_conclude`
+decides after each attempt whether the caller gets the outcome, or the command is sent again.
+
+A command that may have run is repeated only in its session or under its idempotency key, so that it
+commits once (Ongaro's dissertation §6.3). The node remembers one result for each session, so each
+command of a batch borrows a session of its own.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from itertools import islice
@@ -18,79 +21,64 @@ from typing import cast
 
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.loop_guard import cancel_all
-from dengine_sm._base.retries import Backoff
-from dengine_sm._connect.custom_socket import Outcomes
-from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.router import FIRST_PAUSE_S, LONGEST_PAUSE_S, TEMPORARY, failure
-from dengine_sm._connect.waiters import Waiter, tell
+from dengine_sm._base.retries import sleep
+from dengine_sm._connect.call import Call
+from dengine_sm._connect.call_errors import TEMPORARY, closed, failure
+from dengine_sm._connect.command_socket import CommandClient, Outcomes, send_batch
+from dengine_sm._connect.sender import Sender
+from dengine_sm._connect.waiters import tell
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
-from dengine_sm.log._envelopes import Envelope
+from dengine_sm.log._envelopes import SEQUENCE_PASSED, SESSION_UNKNOWN
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
+from dengine_sm.node import Node
 from dengine_sm.node._commands.session_table import RESULT_LOST, Refusal
-from dengine_sm.node._session import result_lost
+from dengine_sm.node._session import (
+    PURGED_IN_FLIGHT,
+    awaits_deploy,
+    deploy_wait_s,
+    is_purged_key,
+    result_lost,
+)
 
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
 _MAX_BATCH_BYTES = 1 << 20
 _GATHER_S = 0.002
-"""After a batch of several calls, the next one waits so long for their callers to return."""
-
-
-class Call:
-    """A command on its way. It has a `session`, which is an id and a sequence number, or none."""
-
-    __slots__ = (
-        "began_s",
-        "command",
-        "failures",
-        "is_abandoned",
-        "may_have_run",
-        "session",
-        "waiter",
-    )
-
-    def __init__(self, command: bytes, waiter: Waiter) -> None:
-        self.command, self.waiter, self.began_s = command, waiter, time.monotonic()
-        self.session: tuple[int, int] | None = None
-        self.may_have_run = self.is_abandoned = False
-        self.failures = 0
-
-    def envelope(self) -> Envelope:
-        """Return the command in its session."""
-        assert self.session is not None
-        return Envelope.of(*self.session, self.command)
+"""After a batch of several calls, the next batch waits this long for their callers to return."""
 
 
 class CommandQueue:
-    """Any thread may add and abandon calls; `run` sends them, one batch at a time.
+    """Any thread may add and abandon calls; `run` sends them, one batch at a time."""
 
-    Args:
-        hosting: tells when a new host is there; None for servers.
-        timeout_s: of each call.
-    """
-
-    def __init__(self, hosting: Hosting | None, timeout_s: float) -> None:
-        self._hosting, self._timeout_s = hosting, timeout_s
+    def __init__(self, sender: Sender) -> None:
+        self.sender, self._hosting, self._timeout_s = sender, sender.hosting, sender.timeout_s
         self._lock = threading.RLock()
-        """Reentrant, because a signal handler may make a call."""
+        """Guards the waiting calls. It is reentrant, because a signal handler may make a call."""
         self._waiting: dict[Call, None] = {}
         self._pausing: dict[asyncio.Task[None], list[Call]] = {}
+        """The calls that wait for their next attempt, by the task that will queue them again."""
         self._wake: Callable[[], object] | None = None
-        """Wakes `run`; None while that is awake."""
+        """The function that wakes `run`, or None while `run` is awake."""
         self._expected = 0
-        """`run` sleeps until so many calls wait."""
+        """`run` sleeps until this many calls wait."""
+        self.session_ids: set[int] = set()
+        """The sessions that this connection has opened, and does not know to have expired."""
         self._idle_sessions: list[tuple[int, int]] = []
+        """The id and the last sequence number of each session that no call has borrowed."""
         self.is_closing = False
 
     @property
     def is_idle(self) -> bool:
-        """Whether no call waits or is being sent."""
+        """Whether no call waits in the queue or is being sent by `run`."""
         return self._wake is not None and not (self._expected or self._pausing)
+
+    # In the caller's thread
 
     def add(self, call: Call) -> None:
         """Queue a call; its waiter gets a result or an error."""
         with self._lock:
             if self.is_closing:
-                raise _closed(call)
+                raise closed(is_known=not call.may_have_run)
             self._append([call])
 
     def _append(self, calls: list[Call]) -> None:
@@ -102,17 +90,35 @@ class CommandQueue:
             self._waiting[call] = None
 
     def abandon(self, call: Call) -> None:
-        """Send a call no more; `may_have_run` is final afterwards, unless it is True."""
+        """Make no further attempt at a call. If `may_have_run` is False afterwards, it stays so."""
         with self._lock:
             call.is_abandoned = True
             self._waiting.pop(call, None)
 
-    async def run(self, send: Callable[[list[Call]], Awaitable[Outcomes]]) -> None:
-        """Send the calls until cancelled, and then fail the rest.
+    def send_directly(self, call: Call, socket: CommandClient) -> ApplyResult | Exception | None:
+        """Make the first attempt from a blocking caller's thread, which saves two thread switches.
 
-        Args:
-            send: makes one attempt, and calls `confirm` before it. It raises only before that.
+        Returns:
+            What the caller gets, or None if the caller has to add the call to the queue.
         """
+        if not self._lend_session(call):
+            return None
+        try:
+            outcomes = send_batch(socket, self.sender.socket_prefix, [call.encoded()])
+        except BaseException:
+            # The caller was interrupted, and will not ask again. The next sequence number
+            # supersedes this one, so the session stays usable.
+            self._release_session(call)
+            raise
+        if outcomes is None:
+            self._release_session(call)
+            return None
+        return self._conclude(call, outcomes[0], was_in_doubt=False)
+
+    # In the background thread
+
+    async def run(self) -> None:
+        """Send the calls until this coroutine is cancelled, and then fail the remaining calls."""
         loop, arrived, calls = asyncio.get_running_loop(), asyncio.Event(), list[Call]()
 
         def wake() -> None:
@@ -121,8 +127,8 @@ class CommandQueue:
         try:
             while True:
                 if calls := self._take(wake):
-                    # Otherwise busy callers form two groups, each of which waits for the other.
-                    if (answered := await self._attempt(send, calls)) > 1:
+                    # Without the wait, busy callers form two groups that wait for each other.
+                    if (answered := await self._attempt(calls)) > 1:
                         await self._gather(answered, arrived, wake)
                 else:
                     await arrived.wait()
@@ -131,11 +137,11 @@ class CommandQueue:
             with self._lock:
                 self.is_closing = True
                 calls += [*self._waiting, *(one for some in self._pausing.values() for one in some)]
-            tell((call.waiter, _closed(call)) for call in calls)
+            tell((call.waiter, closed(is_known=not call.may_have_run)) for call in calls)
             await cancel_all(self._pausing)
 
     async def _gather(self, count: int, arrived: asyncio.Event, wake: Callable[[], object]) -> None:
-        """Wait briefly for so many more calls, unless a full batch waits."""
+        """Wait briefly for `count` further calls, unless a full batch waits already."""
         with self._lock:
             if len(self._waiting) >= MAX_BATCH_COMMANDS:
                 return
@@ -162,111 +168,157 @@ class CommandQueue:
                 self._wake = wake
         return calls
 
-    def confirm(self, calls: list[Call]) -> None:
-        """Note that calls are sent now; remove the abandoned ones from the list."""
-        with self._lock:
-            calls[:] = [call for call in calls if not call.is_abandoned]
-            for call in calls:
-                call.may_have_run = True
-
-    async def _attempt(
-        self, send: Callable[[list[Call]], Awaitable[Outcomes]], calls: list[Call]
-    ) -> int:
-        """Send a batch, and return how many of its calls have ended."""
-        was_in_doubt = calls[0].may_have_run
+    async def _attempt(self, calls: list[Call]) -> int:
+        """Send a batch once, and return how many of its calls have ended."""
+        sender, was_in_doubt = self.sender, calls[0].may_have_run
+        outcomes: Outcomes
         try:
-            outcomes = await send(calls)
+            node = sender.route(calls)
+            # An answer from this process's own node cannot get lost, so it needs no session.
+            if was_in_doubt or node is None or sender.uses_sessions_here:
+                while lacking := [call for call in calls if not self._lend_session(call)]:
+                    await self.open_sessions(node, len(lacking))
+                    node = sender.route(calls)  # another process may have taken over meanwhile
+            with self._lock:  # a caller that abandons its call must learn whether it was sent
+                calls[:] = [call for call in calls if not call.is_abandoned]
+                for call in calls:
+                    call.may_have_run = True
+            outcomes = await sender.send(node, [call.encoded() for call in calls]) if calls else []
         except Exception as exc:
             outcomes = [exc] * len(calls)
         ended, repeated = [], []
         for call, outcome in zip(calls, outcomes, strict=True):
-            if (final := self.conclude(call, outcome, was_in_doubt)) is not None:
+            if (final := self._conclude(call, outcome, was_in_doubt)) is not None:
                 ended.append((call.waiter, final))
             elif not call.is_abandoned:
                 repeated.append(call)
         tell(ended)
-        if repeated:  # beside the queue, so that a command that the log refuses delays no other
+        if repeated:  # they pause outside the queue, so that they delay no other command
             self._pausing[asyncio.create_task(self._repeat(repeated))] = repeated
         return len(ended)
 
     async def _repeat(self, calls: list[Call]) -> None:
-        backoff = Backoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
-        backoff.failures = max(call.failures for call in calls) - 1
+        """Queue calls again after a pause, which ends early if there is a new primary worker."""
         left_s = min(call.began_s for call in calls) + self._timeout_s - time.monotonic()
-        await backoff.pause(left_s, self._hosting.changed if self._hosting else None)
+        pause_s = min(left_s, _pause_s(max(call.failures for call in calls)))
+        await sleep(pause_s, self._hosting.changed if self._hosting else None)
         with self._lock:
             self._append([call for call in calls if not call.is_abandoned])
             del self._pausing[cast("asyncio.Task[None]", asyncio.current_task())]
 
-    def conclude(
-        self, call: Call, outcome: ApplyResult | Exception, was_in_doubt: bool = False
+    # The rules of retries
+
+    def _conclude(
+        self, call: Call, outcome: ApplyResult | Exception, was_in_doubt: bool
     ) -> ApplyResult | Exception | None:
-        """Return what the caller gets after an attempt; None if the call has to be repeated."""
-        if isinstance(outcome, Refusal):
-            return self._refused(call, outcome, was_in_doubt)
-        if isinstance(outcome, ApplyResult):
-            self._release(call)
-            return outcome
-        if isinstance(outcome, ProposalOutcomeUnknown):
-            unknown = ClientError(str(outcome), code="UNAVAILABLE", outcome_known=False)
-            outcome = lasting_like(outcome, unknown)
-        is_unknown = isinstance(outcome, ClientError) and not outcome.outcome_known
-        call.may_have_run = was_in_doubt or is_unknown
-        call.failures += 1
+        """Return what the caller gets after an attempt, or None if the call has to be repeated.
+
+        `was_in_doubt` says that an earlier attempt may have run the command.
+        """
+        if not isinstance(outcome, ApplyResult):
+            return self._conclude_error(call, outcome, was_in_doubt)
+        is_typed_rejection = call.is_typed and not outcome.succeeded
+        if isinstance(outcome, Refusal) or (
+            is_typed_rejection and outcome.value in (SESSION_UNKNOWN, SEQUENCE_PASSED)
+        ):
+            return self._conclude_refusal(call, outcome, was_in_doubt)
+        self._release_session(call)
+        if is_typed_rejection and was_in_doubt and is_purged_key(outcome):
+            return failure(PURGED_IN_FLIGHT, "UNKNOWN", is_known=False)
+        if is_typed_rejection and awaits_deploy(outcome):
+            call.may_have_run, call.failures = False, call.failures + 1
+            spent_s = time.monotonic() - call.began_s + _pause_s(call.failures)
+            if spent_s < deploy_wait_s(self._timeout_s):
+                return closed() if self.is_closing else None
+        return outcome
+
+    def _conclude_error(self, call: Call, error: Exception, was_in_doubt: bool) -> Exception | None:
+        """Return the caller's error after a failed attempt, or None if another one may succeed."""
+        if isinstance(error, ProposalOutcomeUnknown):
+            error = lasting_like(error, failure(str(error), "UNAVAILABLE", is_known=False))
+        is_unknown = isinstance(error, ClientError) and not error.outcome_known
+        call.may_have_run, call.failures = was_in_doubt or is_unknown, call.failures + 1
         if not call.may_have_run:
-            self._release(call)
-            if not isinstance(outcome, ClientError):  # the reason why the node cannot start
-                return outcome
-            if outcome.is_lasting or outcome.code not in TEMPORARY:
-                return as_wrong_call(outcome)
+            self._release_session(call)
+            if not isinstance(error, ClientError):  # the reason why the node cannot start
+                return error
+            if error.is_lasting or error.code not in TEMPORARY:
+                return as_wrong_call(error)
             if self.is_closing:
-                return _closed(call)
-        elif call.session is None:
-            return outcome
-        elif isinstance(outcome, ClientError) and outcome.is_lasting:
-            text = f"the command may or may not have run, and no node can tell: {outcome}"
-            return ClientError(text, code=outcome.code, outcome_known=False, is_lasting=True)
+                return closed()
+        elif not (call.session or call.has_key):  # a repetition could run the command twice
+            return error
+        elif isinstance(error, ClientError) and (
+            error.is_lasting or (call.has_key and error.code not in TEMPORARY)
+        ):
+            text = f"the command may or may not have run, and no node can tell: {error}"
+            unknown = ClientError(text, code=error.code, outcome_known=False)
+            return as_wrong_call(lasting_like(error, unknown))
         if time.monotonic() < call.began_s + self._timeout_s:
             return None
         is_known = not call.may_have_run
-        code = (
-            outcome.code if is_known and isinstance(outcome, ClientError) else "DEADLINE_EXCEEDED"
-        )
-        return failure(
-            f"no result within {self._timeout_s:g} s: {outcome}", code, is_known=is_known
-        )
+        code = error.code if is_known and isinstance(error, ClientError) else "DEADLINE_EXCEEDED"
+        return failure(f"no result within {self._timeout_s:g} s: {error}", code, is_known=is_known)
 
-    def _refused(self, call: Call, refusal: Refusal, was_in_doubt: bool) -> Exception | None:
+    def _conclude_refusal(
+        self, call: Call, refusal: ApplyResult, was_in_doubt: bool
+    ) -> Exception | None:
+        """Return the caller's error after the node has refused a call's session.
+
+        None means that the command has not run, and is repeated in another session.
+        """
         assert call.session is not None
         session_id = call.session[0]
         if refusal.value == RESULT_LOST:
-            self._release(call)
+            self._release_session(call)
             return result_lost(session_id)
-        # The session has expired, and so have those that were idle for longer.
-        self._idle_sessions.clear()
+        if refusal.value != SEQUENCE_PASSED:
+            # The session has expired, and so have the sessions that were idle for longer.
+            expired, self._idle_sessions = self._idle_sessions, []
+            self.session_ids -= {session_id, *(one for one, _ in expired)}
         if was_in_doubt:
-            text = f"session {session_id} expired, or an upgrade has closed it"
-            return failure(text, "DEADLINE_EXCEEDED", is_known=False)
+            reason = "expired, or an upgrade has closed it"
+            if refusal.value == SEQUENCE_PASSED:
+                reason = "is used by another client, or a purge has erased its answer"
+            return failure(f"session {session_id} {reason}", "DEADLINE_EXCEEDED", is_known=False)
         call.session, call.may_have_run, call.failures = None, False, 1
         return None
 
-    def lend_session(self, call: Call) -> bool:
-        """Give a call an idle session, unless it has one; False if there is none."""
-        if call.session is None:
-            with suppress(IndexError):  # without a check first: other threads pop too
-                session_id, sequence = self._idle_sessions.pop()
-                call.session = session_id, sequence + 1
-        return call.session is not None
+    # Sessions
+
+    async def open_sessions(self, node: Node | None, count: int) -> None:
+        """Make one attempt to open sessions, and keep them for later calls."""
+        outcomes = await self.sender.open_sessions(node, count)
+        for one in outcomes:
+            if isinstance(one, ApplyResult):
+                self.add_session(int.from_bytes(one.value or b"", "big"))
+        if error := next((one for one in outcomes if isinstance(one, Exception)), None):
+            if isinstance(error, ProposalOutcomeUnknown) or not getattr(
+                error, "outcome_known", True
+            ):
+                # An unused session may be open, but no command was sent.
+                raise lasting_like(error, failure(str(error), "UNAVAILABLE")) from error
+            raise error
 
     def add_session(self, session_id: int) -> None:
         """Keep a session that was just opened."""
+        self.session_ids.add(session_id)
         self._idle_sessions.append((session_id, 0))
 
-    def _release(self, call: Call) -> None:
+    def _lend_session(self, call: Call) -> bool:
+        """Give a call an idle session if it needs one; return False if no session is idle."""
+        if call.session is None and not call.has_key:
+            with suppress(IndexError):  # a check beforehand is no use, as other threads pop too
+                session_id, sequence = self._idle_sessions.pop()
+                call.session = session_id, sequence + 1
+        return call.session is not None or call.has_key
+
+    def _release_session(self, call: Call) -> None:
         if call.session is not None:
             self._idle_sessions.append(call.session)
             call.session = None
 
 
-def _closed(call: Call) -> ClientError:
-    return failure("the connection was closed", "CLOSED", is_known=not call.may_have_run)
+def _pause_s(failures: int) -> float:
+    """Return the pause before the next attempt, which doubles with each failure."""
+    return min(FIRST_PAUSE_S * (1 << min(failures - 1, 32)), LONGEST_PAUSE_S)

@@ -25,6 +25,7 @@ import math
 import os
 from contextlib import AsyncExitStack
 
+from dengine_sm._base.call_errors import lasting_like
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.service_decimals import SERVICE_CONTEXT
@@ -41,6 +42,7 @@ from dengine_sm._connect.start_failures import StartFailures
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm._simple.thread import OWNER
 from dengine_sm.errors import (
+    ClientError,
     CommitLogError,
     ConfigError,
     NotRunningError,
@@ -49,6 +51,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._header import own_log_hint
+from dengine_sm.node import Node
 from dengine_sm.node._commands.failed_command import failed_command
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.data_directory import DataDirectory
@@ -135,6 +138,28 @@ class ElectionLoop:
             elif hosting.own.host is None:
                 hosting.peers.hang_up()  # to meet the host again
         return max(0, self._due_ms - hosting.clock.boot_ms()) / 1000
+
+    def find_node(self, is_known: bool = True) -> Node | None:
+        """Return the node if this process runs it, and None if another process does.
+
+        Args:
+            is_known: whether the call that asks has certainly not run. Any other call gets only a
+                `ClientError`, because the cause of a failed start would hide that it may have run.
+
+        Raises:
+            Exception: no process runs the node; a `ClientError` says whether waiting may help.
+        """
+        hosting, own = self.hosting, self.hosting.own
+        if own.failure is not None:
+            self.failures.explain_lasting_failure(is_known)
+        if own.host is not None:
+            return None
+        if hosting.node is not None:
+            return hosting.node
+        if own.failure is not None and is_known:
+            raise own.failure.with_traceback(None)
+        cause = own.failure or hosting.obstacle
+        raise lasting_like(cause, ClientError(str(cause), code="UNAVAILABLE"))
 
     def _schedule(self, delay_ms: int) -> None:
         self._due_ms = self.hosting.clock.boot_ms() + delay_ms

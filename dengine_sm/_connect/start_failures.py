@@ -67,18 +67,34 @@ class StartFailures:
             or (failed_command(error) is not None and not is_full_disk(error))
         )
 
-    def lasting_failure(self) -> Exception | None:
-        """Return such a failure to a call. Its cause may pass, so calls have the start retried."""
-        error, clock = self._hosting.own.failure, self._hosting.clock
-        if error is None or not self.is_lasting(error):
-            return None
+    def explain_lasting_failure(self, is_known: bool) -> None:
+        """Raise a `ClientError` for a call that must not get a lasting failure of the start itself.
+
+        The cause of such a failure may pass, so this also has the start retried from time to time.
+        `is_known` says that the call has certainly not run.
+        """
+        hosting = self._hosting
+        if (error := hosting.own.failure) is None or not self.is_lasting(error):
+            return
         if isinstance(error, DEngineError) and not is_machines_own(error):
             error.is_lasting = True
         since_ms = self.gave_up_ms
-        is_due = since_ms is not None and clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
+        is_due = since_ms is not None and hosting.clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
         if is_due and not isinstance(error, UpgradeRequiredError):
             self.gave_up_ms = None
-        return error
+        # This code is too old for the data, and another process can take over.
+        if isinstance(error, StorageFormatError) and hosting.membership.has_higher_version():
+            raise ClientError(str(error), code="UNAVAILABLE")
+        if is_machines_own(error):  # unwrapped, it would seem to come from this call
+            raise ClientError(
+                f"the node cannot start, because {hosting.machine.cls.__name__} has raised "
+                f"{type(error).__name__}: {error}; start a worker with corrected code",
+                code="INTERNAL",
+                is_lasting=True,
+            ) from error
+        if not is_known:
+            text = f"{type(error).__name__}: {error}"
+            raise ClientError(text, code="UNAVAILABLE", is_lasting=True)
 
 
 def is_machines_own(error: Exception) -> bool:

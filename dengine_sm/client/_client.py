@@ -7,7 +7,7 @@ import json
 import re
 import ssl
 from base64 import b64encode
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
@@ -141,18 +141,9 @@ class Client:
 
     async def __aexit__(self, *exc_info: object) -> None:
         try:
-            await self._close_sessions()
+            await close_sessions(self, self._sessions.clear() if self._sessions else ())
         finally:
             await self.servers.close()
-
-    async def _close_sessions(self) -> None:
-        """Release the sessions of `execute`; without an answer, they expire on the server."""
-        if self._sessions is not None and (sessions := self._sessions.clear()):
-            from dengine_sm.application._internal import close_sessions
-
-            with suppress(ClientError, TimeoutError):
-                async with asyncio.timeout(_CLOSE_S):
-                    await self._apply([close_sessions(sessions)])
 
     # Keys and values
 
@@ -394,11 +385,12 @@ class Client:
         """
         from dengine_sm.application import Command, require, result_of
         from dengine_sm.application._internal import spans
-        from dengine_sm.node._session import until_deployed
+        from dengine_sm.node._session import SessionPool, until_deployed
 
         require(Command, call)
         self.servers.check_loop()
-        send = partial(sessions_of(self).execute, partial(call.to_bytes, args, kwargs))
+        self._sessions = self._sessions or SessionPool(self._propose, self.servers.timeout_s)
+        send = partial(self._sessions.execute, partial(call.to_bytes, args, kwargs))
         with spans.of_call(call, "caller"):
             return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
 
@@ -606,13 +598,14 @@ async def send_keyed(client: Client, command: bytes) -> ApplyResult:
     return (await client._session_commands.ask([command]))[0]
 
 
-def sessions_of(client: Client) -> SessionPool:
-    """Return the sessions in which a client runs commands; they are closed with the client."""
-    if client._sessions is None:
-        from dengine_sm.node._session import SessionPool
+async def close_sessions(client: Client, session_ids: Collection[int]) -> None:
+    """Close sessions of a `Machine`. If no server answers in time, the sessions expire there."""
+    if session_ids:
+        from dengine_sm.application import _internal
 
-        client._sessions = SessionPool(client._propose, client.servers.timeout_s)
-    return client._sessions
+        with suppress(ClientError, TimeoutError):
+            async with asyncio.timeout(_CLOSE_S):
+                await client._apply([_internal.close_sessions(sorted(session_ids))])
 
 
 def _items(text: str) -> list[str]:

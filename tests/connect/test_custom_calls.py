@@ -65,30 +65,7 @@ def queue_of(connection):
 
 
 @pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
-async def test_a_call_that_ends_in_the_queue_is_never_sent(data, gated, caller):
-    async with connect_async(gated, data) as first, connect_async(gated, data) as second:
-        one = [first, second][caller]
-        sent = asyncio.create_task(one.execute(b"wait"))
-        await until_async(gated.entered.is_set)
-        cancelled, late = (asyncio.create_task(one.execute(b"add 1")) for _ in range(2))
-        await asyncio.sleep(0)
-
-        cancelled.cancel()
-        skip_time(31)
-        errors = await asyncio.gather(sent, late, return_exceptions=True)
-        gated.gate.set()
-
-        assert [(one.code, one.outcome_known) for one in errors] == [
-            ("DEADLINE_EXCEEDED", False),
-            ("DEADLINE_EXCEEDED", True),
-        ]
-        assert not queue_of(one)._waiting
-        assert await one.execute(b"add 10") == b"10"
-
-
-@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
-@pytest.mark.parametrize("call", ["execute", "query"])
-def test_a_blocking_call_times_out(data, gated, opened, monkeypatch, caller, call):
+def test_a_blocking_query_times_out(data, gated, opened, monkeypatch, caller):
     monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 0)
     one = [opened(gated, data, timeout_s=0.1) for _ in range(2)][caller]
 
@@ -98,10 +75,10 @@ def test_a_blocking_call_times_out(data, gated, opened, monkeypatch, caller, cal
 
     until(succeeds)
     with pytest.raises(ClientError, match=r"no result within 0\.1 s") as raised:
-        getattr(one, call)(b"wait")
+        one.query(b"wait")
     gated.gate.set()
 
-    assert (raised.value.code, raised.value.outcome_known) == ("DEADLINE_EXCEEDED", call == "query")
+    assert (raised.value.code, raised.value.outcome_known) == ("DEADLINE_EXCEEDED", True)
     assert until(succeeds)
 
 
@@ -197,16 +174,6 @@ def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, opened, 
     assert workers[caller].query(b"total") == b"3"
 
 
-def test_expired_sessions_are_replaced_at_once(data, opened):
-    _, one = opened(Sum, data), opened(Sum, data)
-    one.execute(b"add 1")
-    for session_id in range(1, 500):  # the node has never heard of them
-        queue_of(one).add_session(session_id)
-
-    assert one.execute(b"add 1") == b"2"
-    assert len(queue_of(one)._idle_sessions) == 1
-
-
 @pytest.mark.slow
 def test_a_command_that_the_log_refuses_fails_alone(url, opened, monkeypatch):
     one = opened(Sum, url)
@@ -227,18 +194,17 @@ def test_a_command_that_the_log_refuses_fails_alone(url, opened, monkeypatch):
 
 
 @pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
-@pytest.mark.parametrize(("call", "expected"), [("execute", None), ("query", b"0")])
-def test_closing_lets_a_call_finish(data, gated, opened, caller, call, expected):
+def test_closing_lets_a_query_finish(data, gated, opened, caller):
     one = [opened(gated, data) for _ in range(2)][caller]
     assert one.execute(b"add 0") == one.query(b"total")
     with ThreadPoolExecutor() as pool:
-        result = pool.submit(getattr(one, call), b"wait")
+        result = pool.submit(one.query, b"wait")
         gated.entered.wait()
         pool.submit(one.close)
         until(lambda: one._opener._closing)
         gated.gate.set()
 
-    assert result.result() == expected
+    assert result.result() == b"0"
 
 
 @pytest.mark.parametrize("watcher", [0, 1], ids=["host", "standby"])

@@ -1,15 +1,14 @@
-"""A command whose answer is lost has the same outcome on every transport."""
+"""A command of a `Machine` whose answer is lost has one outcome on all transports, with any key."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 import pytest
 from support.site import site
 
 from dengine_sm import ClientError, connect, connect_async
-from dengine_sm._base.codec import decode
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
 from dengine_sm.client import BlockingClient, Client
@@ -56,11 +55,6 @@ def host(tmp_path):
         yield host
 
 
-@pytest.fixture
-def key():
-    return ""
-
-
 @pytest.fixture(params=["connect", "connect_async", "client"])
 def pay_with_lost_answer(request, host, tmp_path, monkeypatch, key):
     """Return a function that runs one command as usual, and loses the answer to a second one."""
@@ -69,7 +63,7 @@ def pay_with_lost_answer(request, host, tmp_path, monkeypatch, key):
     async def pay_async(meanwhile):
         async with connect_async(SITE, tmp_path) as caller:
             await caller.execute(SITE.pay)
-            network.lose_on_grpc(meanwhile)
+            network.lose_on_socket(meanwhile)
             return await (caller.once(key) if key else caller).execute(SITE.pay)
 
     def pay(meanwhile):
@@ -95,6 +89,7 @@ def payments(host):
     return int(host.query(SITE.show, "len(self.queue)"))
 
 
+@pytest.mark.parametrize("key", ["", "payment-1"])
 def test_a_command_is_sent_again_and_commits_once(host, pay_with_lost_answer):
     result = pay_with_lost_answer(lambda: None)
 
@@ -112,47 +107,3 @@ def test_a_purged_answer_is_an_unknown_outcome(host, pay_with_lost_answer, tmp_p
 
     assert isinstance(raised.value, ProposalOutcomeUnknown) or not raised.value.outcome_known
     assert payments(host) == 2
-
-
-@pytest.mark.parametrize("is_host", [True, False])
-def test_a_keyed_command_is_sent_again_and_commits_once(host, tmp_path, monkeypatch, is_host):
-    network = Network(monkeypatch)
-    with closing(host if is_host else connect(SITE, tmp_path)) as caller:
-        caller.execute(SITE.pay)
-        network.lose_on_socket(lambda: None)
-
-        caller.once("payment-1").execute(SITE.pay)
-
-        assert (network.lost, payments(host)) == (1, 2)
-
-
-def test_the_host_does_not_repeat_its_own_command_without_a_session(host, monkeypatch):
-    host.execute(SITE.pay)
-    Network(monkeypatch).lose_on_socket(lambda: None)
-
-    with pytest.raises(ClientError, match="may or may not have run") as raised:
-        host.execute(SITE.pay)
-
-    assert not raised.value.outcome_known
-    assert payments(host) == 2
-
-
-def test_an_interrupted_caller_keeps_its_session(host, tmp_path, monkeypatch):
-    sessions = set()
-
-    def interrupt(*args):
-        monkeypatch.undo()
-        CommandClient.send(*args)
-        sessions.add(decode(args[1])[-2])
-        raise KeyboardInterrupt
-
-    with connect(SITE, tmp_path) as caller:
-        caller.execute(SITE.pay)
-        for _ in range(3):
-            monkeypatch.setattr(CommandClient, "send", interrupt)
-            with pytest.raises(KeyboardInterrupt):
-                caller.execute(SITE.pay)
-
-            assert caller.execute(SITE.pay) == payments(host)
-
-    assert len(sessions) == 1

@@ -154,16 +154,6 @@ def test_a_client_on_a_url_leaves_the_jobs_to_the_service_and_shows_them(opened,
         assert shop.query(Shop.read) == 1
 
 
-def test_a_call_that_waits_for_the_service_ends_when_its_connection_serves(opened, tmp_path):
-    shop = opened(Shop, tmp_path)
-    with ThreadPoolExecutor() as threads:
-        waiting = threads.submit(shop.execute, Shop.add)
-        until(lambda: shop._opener.dispatcher().router._calls)
-
-        with shop.serve():
-            assert waiting.result() == 1
-
-
 def test_the_settings_of_the_service_take_effect_only_while_it_serves(opened, tmp_path):
     data, backup = tmp_path / "data", tmp_path / "backup"
     backup.mkdir()

@@ -14,7 +14,7 @@ from support.polling import until
 from support.shops import Code
 
 from dengine_sm import DeployPending, NodeBuilder, connect
-from dengine_sm.node._session import until_deployed
+from dengine_sm._connect import command_queue
 
 NAMES = "abc"
 
@@ -145,14 +145,10 @@ NEXT = """
 def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_path, monkeypatch):
     impatient_s, answers = 29, []
 
-    async def until_deployed_or_impatient(send, timeout_s):
+    def deploy_wait_s(timeout_s):
         """Leave one connection no time to wait for a deploy, but all of it for an attempt."""
-
-        async def send_and_note():
-            answers.append(answer := await send())
-            return answer
-
-        return await until_deployed(send_and_note, 0 if timeout_s == impatient_s else timeout_s)
+        answers.append(timeout_s)
+        return 0 if timeout_s == impatient_s else timeout_s
 
     def host(name, machine, **options):
         config = database.config(tmp_path, name)
@@ -170,10 +166,7 @@ def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_pa
             assert [ahead.execute(new.pay), behind.execute(old.pay)] == [3, 4]
         with host("b", last, timeout_s=impatient_s) as impatient, host("b", last) as patient:
             assert behind.execute(old.pay) == 5
-            monkeypatch.setattr(
-                "dengine_sm.application._hosted.connect.router.until_deployed",
-                until_deployed_or_impatient,
-            )
+            monkeypatch.setattr(command_queue, "deploy_wait_s", deploy_wait_s)
             refund = threads.submit(patient.execute, last.refund)
             until(lambda: len(answers) > 1 or refund.done(), "a second attempt")
             with pytest.raises(DeployPending):

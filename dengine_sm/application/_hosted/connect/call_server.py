@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
+from dengine_sm._base.codec import decode
 from dengine_sm._connect.command_socket import (
     MOST_BYTES,
     QUERY_BIT,
@@ -15,8 +16,8 @@ from dengine_sm._connect.command_socket import (
     framed,
 )
 from dengine_sm.application._hosted.connect.query_thread import QueryThread
+from dengine_sm.application._hosted.connect.sender import MachineSender
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.server._part import required_part
@@ -68,21 +69,14 @@ class CallServer(CommandServer):
         return framed(*_answer_for(result))
 
     def _run(self, command: bytes) -> None:
-        self._has_commands = True
-        try:
-            self._node.submit(command).add_done_callback(self._answer)
-        except (TypeError, DEngineError):
+        self._has_commands, prefix = True, MachineSender.socket_prefix
+        if command.startswith(prefix):
+            self._running = asyncio.create_task(self._commit(decode(command[len(prefix) :])))
+        else:  # a worker up to 0.7.0 sends no batches; it now repeats its command over gRPC
             self._write(Answer.NOT_RUN)
 
-    def _answer(self, done: asyncio.Future[ApplyResult]) -> None:
-        try:
-            result = done.result()
-        except (NotRunningError, CommitLogError):
-            self._write(Answer.NOT_RUN)
-        except (Exception, asyncio.CancelledError) as exc:
-            self._write(Answer.UNKNOWN, str(exc).encode(errors="replace"))
-        else:
-            self._write(Answer.APPLIED if result.succeeded else Answer.REJECTED, result.value)
+    async def _commit(self, commands: list[bytes]) -> None:
+        self.write_outcomes(await MachineSender.commit_here(self._node, commands))
 
 
 def _answer_for(result: ApplyResult | None) -> tuple[Answer, bytes | None]:

@@ -16,6 +16,7 @@ from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
 from dengine_sm._connect.opener import Opener
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
+from dengine_sm.application._hosted.connect.call import MachineCall
 from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.application._model import spans
 from dengine_sm.application._model.operations import own_method
@@ -53,13 +54,13 @@ class _Base(BaseConnection, Generic[M]):
 
     def _command(
         self, call: Command[Any, Any, Any], args: Any, kwargs: Any, key: str
-    ) -> tuple[list[Any], str, bytes, bool]:
-        """Return the arguments of `MachineRouter.execute`."""
+    ) -> MachineCall:
+        """Check and encode a command."""
         if self._opener.is_readonly:
             text = f"a connection with readonly=True cannot execute {call!r:.80}"
             raise ClientError(f"{text}; nothing was changed", code="FAILED_PRECONDITION")
         fields, suffix = own_method(Command, call, self._machine).parts(args, kwargs)
-        return fields, key, suffix, CURRENT.get(None) is not None
+        return MachineCall(fields, suffix, key, is_task=CURRENT.get(None) is not None)
 
     def _local_at_once(self) -> LocalReader | None:
         """Return what runs local queries, or raise `NotLocalError`; None if it is too early."""
@@ -146,7 +147,7 @@ class Connection(_Base[M], BlockingBase):
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         with spans.of_call(call, "caller"):
             command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
-            return self._answered(dispatcher, call, dispatcher.execute(*command))
+            return self._answered(dispatcher, call, dispatcher.execute(command))
 
     def once(self, key: str) -> Keyed[M]:
         """Bind an idempotency key for a command: `once(key).execute(...)`."""
@@ -237,9 +238,7 @@ class AsyncConnection(_Base[M], AsyncBase):
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         with spans.of_call(call, "caller"):
             command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
-            work = dispatcher.router.execute(*command)
-            result = await dispatcher.run_async(work, self._timeout_s, writes=True)
-            return self._answered(dispatcher, call, result)
+            return self._answered(dispatcher, call, await dispatcher.execute_async(command))
 
     def once(self, key: str) -> AsyncKeyed[M]:
         """Bind an idempotency key for a command: `once(key).execute(...)`."""

@@ -92,9 +92,10 @@ class HostedMachine:
         from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
         from dengine_sm.application._hosted.connect.host_part import MachineHostPart
         from dengine_sm.application._hosted.connect.router import MachineRouter
+        from dengine_sm.application._hosted.connect.sender import MachineSender
 
         election = None
         if hosting is not None:
             part = MachineHostPart(self.cls, hosting, local)
             election = ElectionLoop(hosting, part, settings.service_context(hosting.directory))
-        return MachineDispatcher(MachineRouter(client, election), local)
+        return MachineDispatcher(MachineRouter(MachineSender(client, election)), local)

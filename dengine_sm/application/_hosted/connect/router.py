@@ -1,4 +1,4 @@
-"""Routes the commands, queries and watches of a `Machine`."""
+"""Routes the queries and watches of a `Machine` that do not run in the caller's process."""
 
 from __future__ import annotations
 
@@ -8,22 +8,17 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
-from dengine_sm._base.call_errors import lasting_like
-from dengine_sm._base.codec import encode
-from dengine_sm._connect.election import Action, Happened
-from dengine_sm._connect.election_loop import ElectionLoop
-from dengine_sm._connect.fingerprint import GivesWay
-from dengine_sm._connect.router import Router, as_from_server, failure, report_call
+from dengine_sm._connect.call_errors import as_from_server, closed
+from dengine_sm._connect.election import Happened
+from dengine_sm._connect.router import Router
+from dengine_sm._connect.sender import Sender
 from dengine_sm.application._hosted.connect.query_metrics import LocalQueries
-from dengine_sm.client import Client
-from dengine_sm.client._client import apply_result, query_encoded, send_keyed, sessions_of
+from dengine_sm.client._client import apply_result, close_sessions, query_encoded
 from dengine_sm.client._servers import ArgumentRefusedError
 from dengine_sm.client.watch import watch_query
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown
+from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.node import Node
-from dengine_sm.node._session import until_deployed
-from dengine_sm.server._calls import InvalidRequestError
 from dengine_sm.server._part import required_part
 
 Decode: TypeAlias = Callable[[ApplyResult], object]
@@ -31,11 +26,11 @@ Decode: TypeAlias = Callable[[ApplyResult], object]
 
 
 class MachineRouter(Router):
-    """A `Router` for the encoded calls of a `Machine`."""
+    """A `Router` for the encoded queries of a `Machine`."""
 
-    def __init__(self, client: Client, election: ElectionLoop | None) -> None:
-        super().__init__(client, election)
-        self.sessions, self.local_queries = sessions_of(client), LocalQueries(client)
+    def __init__(self, sender: Sender) -> None:
+        super().__init__(sender)
+        self.local_queries = LocalQueries(sender.client)
         self._reporting: asyncio.Task[None] | None = None
         self._watches: set[Any] = set()
 
@@ -47,7 +42,7 @@ class MachineRouter(Router):
 
     def prepare_close(self) -> None:
         """Abandon the check of a deploy, unless a call waits for it."""
-        if self.hosting is not None and not self._calls:
+        if self.hosting is not None and not self.has_calls:
             self.hosting.end_preparation()
 
     async def _disconnect(self) -> None:
@@ -58,61 +53,13 @@ class MachineRouter(Router):
             if self.hosting and self.hosting.own.host:  # the counts of its own node end here
                 await self.local_queries.report_last()
             self._reporting.cancel()
+        await close_sessions(self.client, self.queue.session_ids)
         await super()._disconnect()
 
     async def scrape(self) -> str:
         """Return the node's metrics, which include this process's queries."""
         await self.local_queries.report()
         return await super().scrape()
-
-    def is_direct(self) -> bool:
-        """Tell whether a command may use the command socket; any thread may ask."""
-        hosting = self.hosting
-        if hosting is None or not hosting.membership.has_commanded:
-            return False
-        has_host = hosting.own.host is not None or hosting.node is not None
-        return has_host and hosting.own.code.gives_way != GivesWay.AWAITS_DEPLOY
-
-    async def resend(self, send: Callable[[], Awaitable[ApplyResult]]) -> ApplyResult:
-        """Return the result of a command that may have run, and that `send` can safely repeat."""
-        return await self.retry(lambda _: send(), is_known=False)
-
-    async def execute(
-        self, fields: list[Any], key: str, suffix: bytes, is_task: bool
-    ) -> ApplyResult:
-        """Run a command once; wait within the timeout for a deploy that it needs.
-
-        Args:
-            fields: the call, ready for CBOR.
-            key: the idempotency key, or empty.
-            suffix: follows the encoded call, and carries the caller's decimal and trace contexts.
-            is_task: whether a task makes the call. Its process still counts as one that reads.
-        """
-        hosting = self.hosting
-        if hosting is not None and not is_task:
-            hosting.note_command()
-
-        async def send(node: Node | None) -> ApplyResult:
-            call = [*fields, key] if key else [*fields]
-            if node is not None:  # no connection can break, so it needs no session
-                # A script runs the service's tasks while it hosts; their calls deploy no version.
-                if (
-                    is_task
-                    and hosting
-                    and hosting.report(Happened.DEPLOY_POSSIBLE) is not Action.DEPLOY
-                ):
-                    call[0] = min(call[0], node.machine_class.version)
-                return await _submit(node, encode(call) + suffix)
-            if hosting is not None and not is_task:
-                report_call(hosting, Happened.OWN_CODE_NEEDED)
-            if key:
-                return await send_keyed(self.client, encode(call) + suffix)
-            try:
-                return await self.sessions.execute(lambda *once: encode([*call, *once]) + suffix)
-            except ProposalOutcomeUnknown as exc:  # no session was opened, so nothing was sent
-                raise lasting_like(exc, ClientError(str(exc), code="DEADLINE_EXCEEDED")) from exc
-
-        return await until_deployed(partial(self.retry, send, may_repeat=bool(key)), self.timeout_s)
 
     async def query(
         self, query: bytes, decode: Decode, schema_error: Exception | None, spent_s: float = 0.0
@@ -144,7 +91,7 @@ class MachineRouter(Router):
         # The host serves older code. Newer code has to learn that it could not start.
         if schema_error and hosting.own.has_newer_code:
             raise schema_error
-        report_call(hosting, Happened.QUERY_FORWARDED)
+        hosting.report_call(Happened.QUERY_FORWARDED)
         hosting.forwards_queries = True
         hosting.report(Happened.HOST_ANSWERS)
         try:
@@ -153,10 +100,10 @@ class MachineRouter(Router):
             raise  # the service's rules apply to a script that only reads
         except ClientError as exc:
             if exc.code == "INVALID_ARGUMENT" and hosting.own.has_other_code:
-                report_call(hosting, Happened.OWN_CODE_NEEDED)
+                hosting.report_call(Happened.OWN_CODE_NEEDED)
             raise
         if hosting.own.has_newer_code and not _is_readable(result, decode):
-            report_call(hosting, Happened.OWN_CODE_NEEDED)
+            hosting.report_call(Happened.OWN_CODE_NEEDED)
         return result
 
     async def watch(
@@ -177,7 +124,7 @@ class MachineRouter(Router):
             yield first
             async for result in results:
                 yield result
-            raise failure("the connection was closed", "CLOSED", is_known=True)
+            raise closed()
         finally:
             self._watches.discard(results)
             await results.aclose()
@@ -190,12 +137,3 @@ def _is_readable(result: ApplyResult, decode: Decode) -> bool:
     except TypeError:
         return False
     return True
-
-
-async def _submit(node: Node, command: bytes) -> ApplyResult:
-    try:
-        return await node.submit(command)
-    except TypeError as exc:
-        raise as_from_server(InvalidRequestError(str(exc)), writes=True) from exc
-    except DEngineError as exc:
-        raise as_from_server(exc, writes=True) from exc

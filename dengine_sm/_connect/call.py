@@ -1,0 +1,41 @@
+"""A command on its way through a connection. Each kind of machine has a subclass."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from typing import ClassVar
+
+from dengine_sm._connect.waiters import Waiter
+
+
+class Call(ABC):
+    """A command on its way from its caller to the node.
+
+    Args:
+        command: the command as it is sent without a session.
+    """
+
+    waiter: Waiter
+    """Gets the result or the error. The dispatcher sets it before it queues the call."""
+    session: tuple[int, int] | None = None
+    """The id of the session that the call has borrowed, and the call's sequence number in it."""
+    may_have_run = False
+    """Whether an attempt is under way, or has ended with an unknown outcome."""
+    is_abandoned = False
+    """Whether the caller has stopped waiting."""
+    failures = 0
+    """The number of attempts that have ended without a final result."""
+    has_key = False
+    """Whether the command has an idempotency key, and so can be repeated without a session."""
+    is_task = False
+    """Whether a task makes the call, which then does not count as a command of its process."""
+    is_typed: ClassVar[bool] = False
+    """Whether this is a command of a `Machine`, whose rejections the queue can read."""
+
+    def __init__(self, command: bytes) -> None:
+        self.command, self.began_s = command, time.monotonic()
+
+    @abstractmethod
+    def encoded(self) -> bytes:
+        """Return the command as it is sent: in the call's session, if the call has one."""

@@ -1,0 +1,38 @@
+"""Builds the `ClientError` of a call that has no result, wherever the node runs."""
+
+from __future__ import annotations
+
+from dengine_sm._base.call_errors import lasting_like
+from dengine_sm.client._client import SERVICE
+from dengine_sm.client._servers import NOTHING_DONE
+from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
+from dengine_sm.server._server import refusal_for
+
+TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
+"""The codes of the errors after which another attempt may succeed."""
+
+
+def failure(text: str, code: str, *, is_known: bool = True) -> ClientError:
+    """Return the error of a call without a result; `is_known` says that the call has not run."""
+    doubt = "" if is_known else "; the command may or may not have run"
+    return ClientError(text + doubt, code=code, outcome_known=is_known)
+
+
+def closed(*, is_known: bool = True) -> ClientError:
+    """Return the error of a call whose connection was closed before the call had a result."""
+    return failure("the connection was closed", "CLOSED", is_known=is_known)
+
+
+def as_from_server(error: Exception, *, writes: bool) -> ClientError:
+    """Turn an error of this process's node into the error that a caller over gRPC would get."""
+    status = refusal_for(SERVICE, error).status
+    is_known = not writes or status in NOTHING_DONE
+    sent = ClientError(str(error), code=status.name, outcome_known=is_known)
+    sent.__cause__ = error
+    return lasting_like(error, sent)
+
+
+def command_error(error: BaseException) -> ClientError:
+    """Return the outcome of a command for which this process's node has raised an error."""
+    cause = error if isinstance(error, Exception) else ProposalOutcomeUnknown("the node stopped")
+    return as_from_server(cause, writes=True)

@@ -1,0 +1,97 @@
+"""Sends the commands of a custom state machine, whose sessions the node keeps."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Sequence
+from typing import cast
+
+from dengine_sm._connect.call import Call
+from dengine_sm._connect.call_errors import command_error
+from dengine_sm._connect.command_socket import Outcomes
+from dengine_sm._connect.election_loop import ElectionLoop
+from dengine_sm._connect.fingerprint import FORMAT, CodeFingerprint
+from dengine_sm._connect.sender import Sender
+from dengine_sm._connect.start_failures import not_deployed, other_version
+from dengine_sm.client import Client
+from dengine_sm.client._client import send_envelope
+from dengine_sm.contract import ApplyResult
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.node import Node
+from dengine_sm.node._commands.proposer import Proposer
+from dengine_sm.node._commands.session_request import opening_for, refusing_format
+from dengine_sm.node._commands.session_table import Refusal
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._session import IS_CUSTOM
+
+
+class CustomSender(Sender):
+    """A `Sender` for commands that are bytes.
+
+    Args:
+        client: as for `Sender`.
+        election: as for `Sender`.
+        format: the `snapshot_format` of this process's class.
+        same_commands_as: the earlier formats that understand this class's commands.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        election: ElectionLoop | None,
+        format: str,
+        same_commands_as: tuple[str, ...],
+    ) -> None:
+        super().__init__(client, election)
+        self.format, self._same_commands_as = format, same_commands_as
+        self._session_request = opening_for([format, *same_commands_as])
+        self.uses_sessions_here = not (self.hosting and self.hosting.directory.has_own_log)
+
+    def route(self, calls: Sequence[Call]) -> Node | None:
+        """Find the node as a `Sender` does, unless it could misread this version's commands."""
+        node = super().route(calls)
+        if self.hosting and (host := self.hosting.own.host) and not self.may_send_directly(host):
+            raise not_deployed(self.format, host.modules[FORMAT])
+        return node
+
+    def may_send_directly(self, primary: CodeFingerprint) -> bool:
+        """Tell whether a primary worker knows this version's commands."""
+        # Only a client follows an older version; any other process takes over.
+        is_older = self.hosting is not None and primary.version < self.hosting.own.code.version
+        return not is_older or primary.modules[FORMAT] in self._same_commands_as
+
+    async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
+        """Ask for sessions in the name of this version, which a strict node may refuse."""
+        # `commit_here`, also that of 0.6.0, needs an envelope without a command in the batch.
+        question = [IS_CUSTOM] if self.hosting else []
+        outcomes = (await self.send(node, question + [self._session_request] * count))[-count:]
+        return [
+            other_version(self.format, refusing_format(one)) if isinstance(one, Refusal) else one
+            for one in outcomes
+        ]
+
+    @staticmethod
+    async def commit_here(node: Node, commands: Sequence[bytes]) -> Outcomes:
+        """Make one attempt to commit commands or envelopes in this process."""
+        core = core_of(node)
+        # An envelope without a command manages the sessions, and the first one needs a roll call.
+        if type(commands[0]) is Envelope and not (
+            core.manager.sessions.is_used and min(map(len, commands)) > len(IS_CUSTOM)
+        ):
+            proposals = map(core.propose_envelope, commands)
+            results = await asyncio.gather(*proposals, return_exceptions=True)
+            return [one if isinstance(one, ApplyResult) else command_error(one) for one in results]
+        try:
+            parts = cast("Proposer", core.entrance()).submit_many(commands)
+        except Exception as exc:
+            return [command_error(exc)] * len(commands)
+        outcomes: list[ApplyResult | Exception] = []
+        for count, future in parts:
+            try:
+                outcomes += await future
+            except Exception as exc:
+                outcomes += [command_error(exc)] * count
+        return outcomes
+
+    def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
+        return send_envelope(self.client, command)

@@ -1,0 +1,88 @@
+"""Makes one attempt to commit a batch of commands. `CommandQueue` decides on further attempts.
+
+A batch goes to the node in this process, or to the primary worker over the command socket, or to
+servers over gRPC. Each kind of machine has a subclass of `Call` and one of `Sender`, which say how
+a command is encoded in a session, and how sessions are opened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Sequence
+from typing import ClassVar, cast
+
+from dengine_sm._connect.call import Call
+from dengine_sm._connect.command_socket import CommandClient, Outcomes, send_batch
+from dengine_sm._connect.election_loop import ElectionLoop
+from dengine_sm._connect.fingerprint import CodeFingerprint
+from dengine_sm.client import Client
+from dengine_sm.contract import ApplyResult
+from dengine_sm.node import Node
+
+
+class Sender(ABC):
+    """Sends the batches of one connection from its background thread.
+
+    Args:
+        client: reaches the servers, or the private gRPC socket of the primary worker.
+        election: knows where the node runs; None for a connection to servers.
+    """
+
+    socket_prefix: ClassVar[bytes] = b""
+    """The first bytes of a batch on the command socket."""
+
+    uses_sessions_here = False
+    """Whether commands need a session even if this process runs the node."""
+
+    def __init__(self, client: Client, election: ElectionLoop | None) -> None:
+        self.client, self.election = client, election
+        self.hosting = hosting = election.hosting if election else None
+        self.timeout_s = client.servers.timeout_s
+        self.socket_path = "" if hosting is None else str(hosting.directory.command_socket)
+        self._socket = CommandClient(self.socket_path, self.timeout_s)
+
+    def route(self, calls: Sequence[Call]) -> Node | None:
+        """Tell the election of the calls; return the node if this process runs it, or else None.
+
+        Raises:
+            Exception: no node can take the calls now; see `ElectionLoop.find_node`.
+        """
+        if (election := self.election) is None:
+            return None
+        if not (election.hosting.membership.has_commanded or all(one.is_task for one in calls)):
+            election.hosting.note_command()
+        return election.find_node(not (calls and calls[0].may_have_run))
+
+    @abstractmethod
+    async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
+        """Make one attempt to open sessions; the value of each result is a session's id."""
+
+    @abstractmethod
+    def may_send_directly(self, primary: CodeFingerprint) -> bool:
+        """Tell whether a command may go to a primary worker without `route`; any thread may ask."""
+
+    async def send(self, node: Node | None, commands: Sequence[bytes]) -> Outcomes:
+        """Make one attempt to commit commands, in the place that `route` has returned."""
+        if node is not None:
+            return await self.commit_here(node, commands)
+        if self.hosting is not None:
+            batch = self._socket, self.socket_prefix, commands
+            if (outcomes := await asyncio.to_thread(send_batch, *batch)) is not None:
+                return outcomes
+        # Servers take commands only over gRPC, and so may a primary worker of an earlier release.
+        sending = asyncio.gather(*map(self._send_over_grpc, commands), return_exceptions=True)
+        return cast("Outcomes", await sending)
+
+    @staticmethod
+    @abstractmethod
+    async def commit_here(node: Node, commands: Sequence[bytes]) -> Outcomes:
+        """Make one attempt to commit commands in this process, also for the command socket."""
+
+    @abstractmethod
+    def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
+        """Make one attempt to commit a command through the connection's `Client`."""
+
+    def disconnect(self) -> None:
+        """Close the connection to the command socket."""
+        self._socket.close()

@@ -1,0 +1,35 @@
+"""A command of a `Machine` on its way through a connection."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dengine_sm._base.codec import encode
+from dengine_sm._connect.call import Call
+
+
+class MachineCall(Call):
+    """A call whose CBOR array ends with its idempotency key, or with its session and sequence.
+
+    Args:
+        fields: the first items of that array, which begin with the version of the caller's class.
+        suffix: follows the array, and carries the caller's decimal and trace contexts.
+        key: the idempotency key, or empty.
+        is_task: whether a task makes the call.
+    """
+
+    is_typed = True
+
+    def __init__(self, fields: list[Any], suffix: bytes, key: str, is_task: bool) -> None:
+        self._fields, self._suffix = [*fields, key] if key else fields, suffix
+        self.has_key, self.is_task = bool(key), is_task
+        self.version: int = fields[0]
+        """The version that the next attempt names; see `MachineSender.route`."""
+        self.own_version = self.version
+        super().__init__(encode(self._fields) + suffix)
+
+    def encoded(self) -> bytes:
+        """Return the command as it is sent: in the call's session, if the call has one."""
+        if self.session is None and self.version == self.own_version:
+            return self.command
+        return encode([self.version, *self._fields[1:], *(self.session or ())]) + self._suffix

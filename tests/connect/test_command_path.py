@@ -1,0 +1,268 @@
+"""The one path of a command, for both kinds of machine, blocking and async."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+from connect.hosts import hosting
+from connect.variants import HOLD, Counter, Worker, entered, gate
+from connect.variants import connecting as connecting
+from connect.variants import machine as machine
+from connect.variants import new_worker as new_worker
+from support.polling import skip_time, until, until_async
+
+from dengine_sm import ClientError, connect, connect_async
+from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
+from dengine_sm.client import Client
+from dengine_sm.client._client import call_service
+from dengine_sm.errors import ProposalOutcomeUnknown, ResultLostError
+from dengine_sm.node._internal import core_of
+
+in_both_places = pytest.mark.parametrize("place", [0, 1], ids=["primary worker", "other worker"])
+only_async = pytest.mark.parametrize("connecting", [connect_async])
+
+
+@pytest.fixture
+def workers(new_worker):
+    """The primary worker and another worker, which has opened a session."""
+    primary, other = new_worker().serve(), new_worker().serve()
+    other.add(0)
+    return primary, other
+
+
+def after_next_send(monkeypatch, meanwhile, error=None):
+    """Let the next batch on the command socket run, and raise an error in place of its answer."""
+
+    def send(*args):
+        monkeypatch.undo()
+        assert CommandClient.send(*args) is not None
+        sent.append(args)
+        meanwhile()
+        raise error or ProposalOutcomeUnknown("the node has stopped")
+
+    sent = []
+    monkeypatch.setattr(CommandClient, "send", send)
+    return sent
+
+
+def test_no_worker_of_a_directory_sends_a_command_over_grpc(workers, monkeypatch):
+    with monkeypatch.context() as patch, ThreadPoolExecutor(8) as threads:
+        patch.setattr(Client, "_call", None)
+        totals = sorted(threads.map(Worker.add, workers * 20))
+
+    assert totals == [*range(1, 41)]
+
+
+@only_async
+@in_both_places
+def test_concurrent_commands_keep_their_order_and_share_appends(workers, place):
+    async def add_all():
+        return await asyncio.gather(*(workers[place].adding(1) for _ in range(1500)))
+
+    chunks = []
+    core_of(hosting(workers[0].connection).node).applier.on_applied = chunks.append
+
+    assert [*map(int, asyncio.run(add_all()))] == [*range(1, 1501)]
+    assert len(chunks) < 300
+
+
+# Lost answers
+
+
+@pytest.mark.parametrize("takes_over", [False, True])
+def test_a_command_whose_answer_is_lost_commits_once(workers, monkeypatch, takes_over):
+    primary, other = workers
+    sent = after_next_send(monkeypatch, primary.close if takes_over else lambda: None)
+
+    assert (other.add(5), other.total(), len(sent)) == (5, 5, 1)
+    assert bool(hosting(other.connection).node) == takes_over
+
+
+def test_a_lost_answer_that_a_purge_has_erased_is_no_reason_to_repeat(
+    workers, monkeypatch, tmp_path
+):
+    async def purge():
+        async with Client(f"unix:{tmp_path}/data/.connect/node") as client:
+            await call_service(client, PurgeRequest(), PurgeResponse)
+
+    after_next_send(monkeypatch, lambda: asyncio.run(purge()))
+    other = workers[1]
+
+    with pytest.raises(ClientError if other.is_typed else ResultLostError, match="purge") as raised:
+        other.add(5)
+    assert not getattr(raised.value, "outcome_known", False)
+    assert other.add(1) == 6
+
+
+def test_a_lost_answer_without_a_node_ends_as_unknown(new_worker, monkeypatch):
+    monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 30)
+    primary, client = new_worker().serve(), new_worker(timeout_s=0.2)
+    until(lambda: succeeds(client))
+    after_next_send(monkeypatch, primary.close)
+
+    with pytest.raises(ClientError, match="may or may not have run") as raised:
+        client.add(5)
+
+    assert (raised.value.code, raised.value.outcome_known) == ("DEADLINE_EXCEEDED", False)
+    assert primary.serve().total() == 5
+
+
+def test_a_command_without_a_session_is_not_repeated(workers, monkeypatch):
+    async def lose(node, commands):
+        await usual(node, commands)
+        return [ProposalOutcomeUnknown("the state is rebuilt")]
+
+    primary = workers[0]
+    usual = primary.queue.sender.commit_here
+    monkeypatch.setattr(primary.queue.sender, "commit_here", lose)
+
+    with pytest.raises(ClientError, match="may or may not have run") as raised:
+        primary.add(5)
+
+    assert (raised.value.outcome_known, primary.total()) == (False, 5)
+
+
+# Sessions
+
+
+def test_expired_sessions_are_replaced_at_once(workers):
+    other = workers[1]
+    for session_id in range(1, 500):  # the node has never heard of them
+        other.queue.add_session(session_id)
+
+    assert other.add(2) == 2
+    assert len(other.queue.session_ids) == 1
+
+
+@pytest.mark.parametrize("connecting", [connect])
+def test_an_interrupted_caller_keeps_its_session(workers, monkeypatch):
+    other = workers[1]
+    for total in 2, 4, 6:
+        until(lambda: other.queue.is_idle)
+        after_next_send(monkeypatch, lambda: None, KeyboardInterrupt())
+        with pytest.raises(KeyboardInterrupt):
+            other.add()
+
+        assert other.add() == total
+    assert len(other.queue.session_ids) == 1
+
+
+@pytest.mark.parametrize("machine", [Counter])
+def test_a_close_releases_the_sessions_that_a_machine_stores(workers):
+    primary, other = workers
+    evaluator = core_of(hosting(primary.connection).node).committer.evaluator
+
+    assert len(evaluator._evaluation.sessions.table) == 1
+    other.close()
+    assert len(evaluator._evaluation.sessions.table) == 0
+
+
+# Time limits
+
+
+def succeeds(worker):
+    with suppress(ClientError):
+        worker.add(0)
+        return True
+
+
+@only_async
+@in_both_places
+def test_a_call_that_ends_in_the_queue_is_never_sent(workers, place):
+    async def calls():
+        sent = asyncio.create_task(worker.adding(HOLD))
+        await until_async(entered.is_set)
+        cancelled, late = (asyncio.create_task(worker.adding(1)) for _ in range(2))
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        skip_time(31)
+        return await asyncio.gather(sent, late, return_exceptions=True)
+
+    worker = workers[place]
+    errors = asyncio.run(calls())
+    gate.set()
+
+    assert [(one.code, one.outcome_known) for one in errors] == [
+        ("DEADLINE_EXCEEDED", False),
+        ("DEADLINE_EXCEEDED", True),
+    ]
+    assert worker.add(10) == HOLD + 10
+
+
+@in_both_places
+def test_a_slow_command_times_out_with_an_unknown_outcome(new_worker, monkeypatch, place):
+    monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 0)
+    if place:
+        new_worker().serve()
+    worker = new_worker(timeout_s=0.1)
+    until(lambda: place or try_to_serve(worker))
+    until(lambda: succeeds(worker))
+
+    while not entered.is_set():  # on a busy computer, the time may end before the command is sent
+        with pytest.raises(ClientError, match=r"no result within 0\.1 s") as raised:
+            worker.add(HOLD)
+        if not raised.value.outcome_known:
+            entered.wait()
+    gate.set()
+
+    assert (raised.value.code, raised.value.outcome_known) == ("DEADLINE_EXCEEDED", False)
+    assert until(lambda: succeeds(worker))
+
+
+def try_to_serve(worker):
+    with suppress(ClientError):
+        return worker.serve()
+
+
+# Closing and serving
+
+
+@in_both_places
+def test_a_close_lets_a_command_finish(workers, place):
+    worker = workers[place]
+    with ThreadPoolExecutor() as threads:
+        total = threads.submit(worker.add, HOLD)
+        entered.wait()
+        threads.submit(worker.close)
+        until(lambda: worker.connection._opener._closing or not place)
+        gate.set()
+
+    assert total.result() == HOLD
+
+
+@pytest.mark.parametrize(("call", "expected"), [(Worker.add, 1), (Worker.total, 0)])
+def test_a_call_that_waits_for_the_service_runs_when_its_connection_serves(
+    new_worker, monkeypatch, call, expected
+):
+    monkeypatch.setattr("dengine_sm._connect.dispatcher.FINISH_S", 0)  # any start takes longer
+    worker = new_worker(**{"local_queries": False} if new_worker().is_typed else {})
+    router = worker.dispatcher.router
+    until(lambda: not router.has_calls)
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(call, worker)
+        until(lambda: router.has_calls)
+
+        worker.serve()
+
+        assert waiting.result() == expected
+
+
+def test_a_failed_serve_does_not_wait_for_the_calls_that_needed_it(
+    new_worker, monkeypatch, tmp_path
+):
+    monkeypatch.setattr("dengine_sm._connect.dispatcher.FINISH_S", 0)
+    (tmp_path / "data").mkdir()
+    worker = new_worker(timeout_s=1000)
+    router = worker.dispatcher.router
+    until(lambda: not router.has_calls)
+    (tmp_path / "data" / "foreign.txt").write_text("a file of another program")
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(worker.add)
+        until(lambda: router.has_calls)
+
+        with pytest.raises(Exception, match=r"foreign\.txt"):
+            worker.serve()
+
+        assert (waiting.exception().code, waiting.exception().outcome_known) == ("CLOSED", True)
