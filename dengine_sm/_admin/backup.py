@@ -22,7 +22,7 @@ from dengine_sm.log._embedded import segment_paths
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
-from dengine_sm.node._state import formats as _formats
+from dengine_sm.node._state import formats
 from dengine_sm.node._state.data_directory import DataDirectory, hand_to_owner
 from dengine_sm.node._state.formats import EarlierDirectory
 from dengine_sm.snapshots import SnapshotStore
@@ -38,8 +38,8 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
     source = NodeBuilder(config).state_machine(machine).source()
     with closing(DataDirectory(config.node.data_dir)) as directory, scratch_for(source) as scratch:
         directory.open_to_read()
-        if not _formats.is_first_release(directory.path):
-            _formats.refuse_foreign(directory.path)
+        if not formats.is_first_release(directory.path):
+            formats.refuse_foreign(directory.path)
         is_member = (directory.log / "NODE").exists() and not segment_paths(directory.log)
         if is_member and not unopened_log(config, directory.log)[0].is_shared:
             raise ConfigError(
@@ -61,9 +61,9 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
 def _copy_directory(directory: DataDirectory, target: Path) -> None:
     folders = [directory.log, directory.state]
     with storage_errors(directory.path, f"copy it to {target}"), ExitStack() as stack:
-        if _formats.is_first_release(directory.path):
+        if formats.is_first_release(directory.path):
             stack.enter_context(adapter(EarlierDirectory).locked(directory.path))
-            names = "snapshots", "state_machine", _formats.UPGRADING
+            names = "snapshots", "state_machine", formats.UPGRADING
             folders += [directory.path / name for name in names]
         else:
             (target / "snapshots").mkdir()

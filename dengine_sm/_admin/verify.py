@@ -23,7 +23,7 @@ from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageF
 from dengine_sm.files import DirectoryLock, is_clutter, remove_directory, storage_errors
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.node._snapshots.trial_install import NotCheckedError, try_install
-from dengine_sm.node._state import formats as _formats
+from dengine_sm.node._state import formats
 from dengine_sm.node._state.data_directory import reached_in
 from dengine_sm.node._state.formats import EarlierDirectory, Finding
 from dengine_sm.snapshots import ByteStream, PublishedSnapshot, SnapshotStore, describe
@@ -85,7 +85,7 @@ def verify_directory(data_dir: Path, installer: Installer | None = None) -> Iter
         StorageError: a node is running in the directory, or it cannot be read.
     """
     with DirectoryLock(data_dir).held(is_reader=True):
-        is_old = _formats.is_first_release(data_dir)
+        is_old = formats.is_first_release(data_dir)
         findings = (
             adapter(EarlierDirectory).verify(data_dir) if is_old else _verify(data_dir, installer)
         )
@@ -123,8 +123,8 @@ def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
 
 def _find_unknown(data_dir: Path) -> Finding | None:
     try:
-        _formats.refuse_foreign(data_dir)
-        stored = _formats.stored_formats(data_dir)
+        formats.refuse_foreign(data_dir)
+        stored = formats.stored_formats(data_dir)
     except (SnapshotError, StorageError) as exc:
         return Finding(exc.path or data_dir, None, str(exc))
     for path, name in stored.items():

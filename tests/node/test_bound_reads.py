@@ -10,7 +10,7 @@ from support.twenty_methods import Plain
 from dengine_sm import CorruptionError, NodeBuilder, NodeConfig
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection
-from dengine_sm.node._reads.reads import reads as _reads
+from dengine_sm.node._reads import reads as _reads
 from dengine_sm.server import NodeServer
 
 

@@ -1,4 +1,4 @@
-"""Describes the command at which a custom machine has raised; `_remedy.py` reports it."""
+"""Describes the command at which a custom machine has raised; `remedy.py` reports it."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ MOVED          keeps nodes out; see `_admin/move.py`
 RESTORING/     exists until `[backup] auto_restore` has filled the directory; has its downloads
 STATES         the state directories that a node created; it deletes no others
 .backup        the target of the continuous backup; see `_backup/ownership.py`
-.answer-checksums  for a custom machine; see `_replayed_answers.py`
+.answer-checksums  for a custom machine; see `_versions/replayed_answers.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots.py`
