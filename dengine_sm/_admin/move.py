@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._admin.restore import restore_range, seed_log
+from dengine_sm._admin.temporary_node import TEMPORARY_NAME
 from dengine_sm._admin.verify import verify_directory
-from dengine_sm._admin.visit import VISITOR
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._history.shared_log import OnServers, on_servers, unopened_log
 from dengine_sm._history.source import OLDEST, InDirectory, LogRange, range_of
@@ -78,7 +78,9 @@ def to_log(
         )
         origin = [last.term, last.index]
         _note(data_dir, reason, log=identity, end=end, origin=origin, checksum=checksum)
-        run_in_new_loop(seed_log(unopened_log(config, scratch / VISITOR / "log")[0], snapshot))
+        run_in_new_loop(
+            seed_log(unopened_log(config, scratch / TEMPORARY_NAME / "log")[0], snapshot)
+        )
         with on_servers(config, scratch, may_be_filling=True) as log:
             _verify_seed(log, checksum, snapshot)
         return last.index, name

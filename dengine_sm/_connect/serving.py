@@ -62,9 +62,9 @@ def private_server(node: Node, socket: Path) -> NodeServer:
     )
 
 
-def require_deployed(visitor: Node) -> None:
+def require_deployed(temporary: Node) -> None:
     """Raise `ConfigError` if a node has another version of a custom machine than its log."""
-    versions = core_of(visitor).manager.versions
+    versions = core_of(temporary).manager.versions
     if versions is not None and not versions.is_own:
         raise not_deployed(versions.own, versions.current)
 
@@ -115,7 +115,7 @@ class NodeRunner:
         hosting, directory = self._hosting, self._directory
         sockets = self._part.sockets(directory)
         role = Role(
-            is_visitor=directory.is_visitor,
+            is_temporary=directory.is_temporary,
             is_service=bool(directory.host),
             processes=self._processes,
             history=hosting.retention,
@@ -163,7 +163,7 @@ class NodeRunner:
         finally:
             hosting.is_start_interrupted = False
             hosting.report(Happened.NODE_START_ENDED)
-        if self._directory.is_visitor:
+        if self._directory.is_temporary:
             require_deployed(node)
         self.note_data()
         returned_ms = hosting.clock.boot_ms() + _RETURN_MS

@@ -78,8 +78,8 @@ class Directory:
     """Whether the service has called `serve()`, so that no deploy waits for a command."""
     clock: Clock = attrs.field(default=SystemClock(), kw_only=True)
     """The source of the time for its node and for local queries; a test may move it."""
-    is_visitor: bool = False
-    """True for a client on a URL: a visitor is a node that deploys nothing and runs no jobs."""
+    is_temporary: bool = False
+    """True for a client on a URL: its temporary node deploys nothing and runs no jobs."""
     read_backup: Location | None = None
     """The continuous backup that a read-only connection reads; `path` then only names it."""
     written: Mapping[str, str] = attrs.field(factory=dict, kw_only=True, eq=False)
@@ -102,10 +102,10 @@ class Directory:
         # The service may run on other computers only, and has no port, so this needs a node too.
         node = attrs.evolve(config.node, data_dir=self.path.with_name(f"{self.path.name}-visitor"))
         config = attrs.evolve(config, node=node, log=attrs.evolve(config.log, create=False))
-        return attrs.evolve(self, config=config, is_visitor=True)
+        return attrs.evolve(self, config=config, is_temporary=True)
 
     def for_code(self, digest: str) -> Directory:
-        """Give each code its own visitor, so that no script runs the commands of another."""
+        """Give each code its own temporary node, so that no script runs the commands of another."""
         mixed = sha256(f"{self.path.name} {digest}".encode()).hexdigest()[:20]
         path = self.path.with_name(f"cache-{mixed}-visitor")
         node = attrs.evolve(self.config.node, data_dir=path)

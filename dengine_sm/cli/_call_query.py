@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dengine_sm.cli._app import command
-from dengine_sm.cli._node_client import Ask, node_options, visitor_option
+from dengine_sm.cli._node_client import Ask, node_options, temporary_node_option
 from dengine_sm.cli._output import json_fields, print_json
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.cli._terminal import terminal_of
@@ -37,7 +37,7 @@ def _utf8(word: str) -> str:
 @click.argument("name", default="", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
 @node_options(Use.WRITE)
-@visitor_option(runs_code=True)
+@temporary_node_option(runs_code=True)
 def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     """Run a command or query of an application, or a command of a custom state machine.
 
@@ -105,7 +105,7 @@ def _print(answer: str | bytes) -> None:
 @click.argument("arguments", nargs=-1, type=_utf8)
 @click.option("--eventual", is_flag=True, help="Let a custom machine miss the newest commands.")
 @node_options(Use.READ)
-@visitor_option(runs_code=True)
+@temporary_node_option(runs_code=True)
 @json_option
 def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_json: bool) -> None:
     """Run a query of an application, or of a custom state machine.

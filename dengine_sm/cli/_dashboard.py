@@ -24,7 +24,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.target import socket_of
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
-from dengine_sm.cli._node_or_offline import node_for, running_node, without_visitor
+from dengine_sm.cli._node_or_offline import node_for, running_node, without_temporary_node
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Target, Use, json_option, machine_option, target_option
 from dengine_sm.config import is_loopback
@@ -140,7 +140,7 @@ class _Pages:
             has_failed = self.about["visitor"] and answer.get("failure")
             if has_failed or answer.get("lost") in ("closed", "log"):
                 self._missed.set()
-            answer = without_visitor({"shared_log": None, **answer, "dashboard": self.about})
+            answer = without_temporary_node({"shared_log": None, **answer, "dashboard": self.about})
         return code, _JSON, json.dumps(answer).encode()
 
     def _get(self, path: str) -> tuple[int, dict[str, Any]]:

@@ -65,7 +65,7 @@ def machine_of_copy(config: NodeConfig, machine: str | None) -> tuple[NodeConfig
 
     An application can be backed up without its class, so it needs no `--machine`.
     """
-    from dengine_sm._admin.visit import machine_for
+    from dengine_sm._admin.temporary_node import machine_for
 
     config, chosen = machine_of_stopped(config, machine)
     format = next(iter(stored_formats(config.node.data_dir).values()), "")

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_VISITOR = "dengine_sm.visitor"
+_MACHINE_OPTION = "dengine_sm.machine_option"
 
 
 _TARGETS = {
@@ -62,9 +62,11 @@ class Ask:
         If no node runs, `question` may compute the same result from an excerpt of a `Machine`'s
         state, so that no temporary node has to start.
         """
-        return run_async(self._visit(call, question))
+        return run_async(self._reach_and_call(call, question))
 
-    async def _visit(self, call: Callable[[Client], Awaitable[T]], question: Question | None) -> T:
+    async def _reach_and_call(
+        self, call: Callable[[Client], Awaitable[T]], question: Question | None
+    ) -> T:
         if self.target.kind is Kind.SERVERS:
             return await self._talk(call, self.target.location.text)
         from dengine_sm.cli._node_or_offline import node_for
@@ -90,13 +92,13 @@ class Ask:
             return await call(client)
 
 
-def visitor_option(
+def temporary_node_option(
     *, runs_code: bool = False, needed_by: str = "Only a custom state machine needs it."
 ) -> Callable[[Function], Function]:
     """Add `--machine`, for the temporary node of `node_options`."""
 
     def keep(ctx: click.Context, _option: click.Parameter, machine: str | None) -> None:
-        ctx.meta[_VISITOR] = machine, runs_code
+        ctx.meta[_MACHINE_OPTION] = machine, runs_code
 
     return click.option(
         "--machine",
@@ -180,7 +182,9 @@ def node_options(
         @functools.wraps(command)
         def wrapped(*args: Any, target: Target, timeout_s: float, **options: Any) -> None:
             files = options.pop("tls_ca"), options.pop("tls_cert"), options.pop("tls_key")
-            machine, runs_code = click.get_current_context().meta.get(_VISITOR, (None, False))
+            machine, runs_code = click.get_current_context().meta.get(
+                _MACHINE_OPTION, (None, False)
+            )
             if machine is not None and target.kind is Kind.SERVERS:
                 raise click.UsageError("--machine: a server has its own code; remove this")
             if target.kind is Kind.LOG and any(files) and target.spelling == "--target":

@@ -23,7 +23,12 @@ import attrs
 import click
 
 from dengine_sm._admin.restore import restore_range
-from dengine_sm._admin.visit import VISITOR, machine_for, visiting, visiting_in_place
+from dengine_sm._admin.temporary_node import (
+    TEMPORARY_NAME,
+    machine_for,
+    temporary_node,
+    temporary_node_in_place,
+)
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of, rename_advice
 from dengine_sm._base.installation import installed_entry_points
@@ -165,7 +170,7 @@ def _on_log(
                 present = range_of(log, None, None)
                 if (answer := _answer(question, present, chosen, config, scratch, log)) is not None:
                     return Reached("", answer=answer)
-    return visiting(config, chosen)
+    return temporary_node(config, chosen)
 
 
 def _answer(
@@ -246,7 +251,7 @@ def _on_copy(
                 return Reached("", is_copy=True, answer=answer)
         with progress_bar("reading") as advance:
             restore_range(present, scratch / "copy", "", advance, Moment(present.last.index))
-    return visiting(config, chosen, filled=scratch / "copy")
+    return temporary_node(config, chosen, filled=scratch / "copy")
 
 
 def _in_place(
@@ -276,12 +281,14 @@ def _in_place(
         raise MissingCodeError(data, format)  # the options of a custom machine are not stored
     config, chosen = machine_of_stopped(config, None)
     if kind_of(format) is MachineKind.KEY_VALUE and machine is None:
-        return visiting_in_place(config, stored or chosen)
+        return temporary_node_in_place(config, stored or chosen)
     # Use the stored engine even if it is not installed, so that the error names it.
     if storage := stored.partition(ON)[2]:
         section = attrs.evolve(config.state_machine, storage=storage)
         config = attrs.evolve(config, state_machine=section)
-    return visiting_in_place(config, _machine_of(data, format, config, machine, runs_code, stored))
+    return temporary_node_in_place(
+        config, _machine_of(data, format, config, machine, runs_code, stored)
+    )
 
 
 def describe(target: Target, format: str) -> dict[str, Any]:
@@ -319,8 +326,8 @@ def with_starting_nodes(machine: dict[str, Any], target: Target) -> dict[str, An
     return with_local_checks(machine, path)
 
 
-def without_visitor(status: dict[str, Any]) -> dict[str, Any]:
+def without_temporary_node(status: dict[str, Any]) -> dict[str, Any]:
     """Remove the temporary nodes of CLI commands from the live nodes in a status."""
     if nodes := (status["shared_log"] or {}).get("nodes"):
-        nodes[:] = [one for one in nodes if f"/{VISITOR}-" not in one["node"]]
+        nodes[:] = [one for one in nodes if f"/{TEMPORARY_NAME}-" not in one["node"]]
     return status

@@ -56,7 +56,7 @@ def _status(ask: Ask) -> dict[str, Any]:
         found["shared_log"] = (
             _node_or_offline.describe(ask.target, "")["shared_log"] | found["shared_log"]
         )
-    found = _node_or_offline.without_visitor(found)
+    found = _node_or_offline.without_temporary_node(found)
     return _unasked(found) if ask.has_started_node or found["ready"] is None else found
 
 

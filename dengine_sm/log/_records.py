@@ -122,7 +122,7 @@ class Activity(StrEnum):
 
 
 class Duty(NamedTuple):
-    """What a host of a custom machine tells the others; visitors and earlier releases tell none."""
+    """What a host of a custom machine tells the others; a temporary node or 0.5.0 tells none."""
 
     format: str
     activity: str

@@ -118,7 +118,7 @@ class NodeCore:
         self.manager = MachineManager(self.source, self.directory, self._store, self.log_abilities)
         self.defragmenter = Defragmenter(self.manager)
         self.fence: Fence | None = None
-        if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_visitor):
+        if self.config.backup.auto_restore and not (self.role.is_copy or self.role.is_temporary):
             self.fence = Fence(self.log, lambda: self.shipper, self.directory.path, self.end_jobs)
             self.fence.logs_refusal = self.role.is_undeclared
         self.proposer = Proposer(cast("CommitLog", self.fence or self.log), self.is_replaced)
@@ -276,7 +276,7 @@ class NodeCore:
             self.committer.refuse(self.refusal())
             await self.committer.drain()
         has_deadline = self.applier.next_deadline() < math.inf
-        if has_deadline and not (self.manager.is_rebuilding or self.role.is_visitor):
+        if has_deadline and not (self.manager.is_rebuilding or self.role.is_temporary):
             with suppress(DEngineError):
                 await self.proposer.propose(b"")
         if self.shared is not None and not self.outage:

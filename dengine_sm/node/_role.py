@@ -36,8 +36,8 @@ class Role:
 
     is_copy: bool = False
     """A node on a copy of a directory neither deploys nor runs timers."""
-    is_visitor: bool = False
-    """A visitor is the node of a tool, and commits only what it is asked to.
+    is_temporary: bool = False
+    """A temporary node is the node of a tool, and commits only what it is asked to.
 
     It offers and deploys no schema or settings, runs no timer, task or maintenance, and deletes
     history only for a purge.

@@ -191,7 +191,7 @@ def forbidding(*places):
         yield
 
 
-WHOLE_STATE = (_node_or_offline, "visiting"), (past_rows, "rows_at")
+WHOLE_STATE = (_node_or_offline, "temporary_node"), (past_rows, "rows_at")
 
 
 def output_of(words, where):

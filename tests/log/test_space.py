@@ -139,7 +139,7 @@ async def test_a_refused_snapshot_drops_no_records(start, history):
         (False, {"history": HistorySection(0, 1000), "snapshot": SnapshotSection(1)}, [5, 4]),
         (False, {"history": HistorySection(0, "200MiB")}, [5, 4, 3]),
         (False, {"history": LOWER, "machine": wallet(1)}, ALL),
-        (False, {"role": Role(is_visitor=True)}, ALL),
+        (False, {"role": Role(is_temporary=True)}, ALL),
         (True, {}, ALL),
         (True, {"role": Role(new_history=lambda: LOWER)}, [5, 4]),
     ],

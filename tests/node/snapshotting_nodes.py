@@ -41,10 +41,10 @@ def _short_polls(monkeypatch):
 
 @pytest.fixture
 async def start(tmp_path):
-    async def start(name, machine, *, is_shared=True, is_visitor=False, serves=False, **sections):
+    async def start(name, machine, *, is_shared=True, is_temporary=False, serves=False, **sections):
         store = Prompt(tmp_path / "log.db")
         log = SharedLog(tmp_path / name / "log", store, timeout_s=FOR_EVER_S)
-        role = Role(is_visitor=is_visitor, is_service=serves)
+        role = Role(is_temporary=is_temporary, is_service=serves)
         node = node_of(machine, tmp_path / name, log if is_shared else "embedded", role, **sections)
         stack.push_async_callback(crash, node)
         await node.start()

@@ -256,7 +256,7 @@ async def test_the_last_host_to_stop_publishes_its_state_after_a_difference(host
     await exchange(right, wrong)
     await wrong.stop()
     await right.propose(b"refuse")
-    async with await hosts.start("backup", role=Role(is_visitor=True)) as tool:
+    async with await hosts.start("backup", role=Role(is_temporary=True)) as tool:
         assert await tool.query_bytes(b"") == b"90"
         await core_of(tool).snapshotter.take(is_alone=True)
 
@@ -288,7 +288,7 @@ async def test_a_host_that_cannot_publish_its_differing_state_keeps_it(
 
 async def test_a_client_compares_but_tells_nothing(hosts):
     host = await hosts.start("host")
-    client = await hosts.start("client", Dearer, Role(is_visitor=True))
+    client = await hosts.start("client", Dearer, Role(is_temporary=True))
     await client.propose(b"100")
 
     await exchange(client, host)

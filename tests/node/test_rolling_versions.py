@@ -23,9 +23,9 @@ async def start(tmp_path, monkeypatch):
     monkeypatch.setattr("dengine_sm.log._membership._BEAT_S", 0.1)
     monkeypatch.setattr("dengine_sm.log._snapshot_exchange._SILENCE_S", 0)
 
-    async def start(name, machine, *, is_visitor=False):
+    async def start(name, machine, *, is_temporary=False):
         log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
-        node = node_of(machine, tmp_path / name, log, Role(is_visitor=is_visitor))
+        node = node_of(machine, tmp_path / name, log, Role(is_temporary=is_temporary))
         stack.push_async_callback(crash, node)  # which is faster than a stop
         await node.start()
         return node
@@ -164,7 +164,7 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
     service = await start("service", wallet(1))
     await service.propose(b"1")
 
-    await (await start("tool", wallet(2), is_visitor=True)).stop()
+    await (await start("tool", wallet(2), is_temporary=True)).stop()
     with pytest.raises(ConfigError, match="holds the data of 'wallet'"):
         await start("other", wallet(1, snapshot_format="other/1"))
 
@@ -173,23 +173,25 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
 
 
 @pytest.mark.parametrize("has_service", [True, False])
-async def test_a_visitor_hands_its_state_over_only_if_no_service_does(start, caplog, has_service):
+async def test_a_temporary_node_hands_its_state_over_only_if_no_service_does(
+    start, caplog, has_service
+):
     service = await start("service", wallet(1))
-    visitor = await start("visitor", wallet(1), is_visitor=True)
+    temporary = await start("temporary", wallet(1), is_temporary=True)
     if not has_service:
         await service.stop()
-    await visitor.propose(b"1")
+    await temporary.propose(b"1")
 
     await start("new", wallet(2))
 
     with pytest.raises(UpgradeRequiredError):
-        await visitor.wait_stopped()
-    assert (core_of(visitor).snapshotter.newest.index == 1) is not has_service
+        await temporary.wait_stopped()
+    assert (core_of(temporary).snapshotter.newest.index == 1) is not has_service
     assert "are replayed by" not in caplog.text
 
 
 async def test_restarts_and_an_upgrade_do_not_shorten_the_history(start):
-    witness = await start("witness", wallet(1), is_visitor=True)  # so each stop takes a snapshot
+    witness = await start("witness", wallet(1), is_temporary=True)  # so each stop takes a snapshot
     for _ in range(3):
         node = await start("restarted", wallet(1))
         await node.propose(b"1")

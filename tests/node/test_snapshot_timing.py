@@ -200,12 +200,15 @@ async def test_a_local_snapshot_keeps_the_history_of_stops_and_a_stop_publishes_
         node = await start("a", machine)
         await node.propose(b"add 1")
         await node.stop()
-    node, visitor = await start("a", machine), await start("visitor", machine, is_visitor=True)
+    node, temporary = (
+        await start("a", machine),
+        await start("temporary", machine, is_temporary=True),
+    )
 
     await settled(node, await work(node))
-    assert await published(visitor) == [3, 2, 1]
+    assert await published(temporary) == [3, 2, 1]
     await node.stop()
-    assert await published(visitor) == [4, 3, 2, 1]
+    assert await published(temporary) == [4, 3, 2, 1]
 
 
 # Periodic snapshots of several hosts
@@ -265,7 +268,7 @@ async def test_replicas_that_are_compared_all_take_a_periodic_snapshot(start, ma
 async def test_a_host_saves_at_its_stop_while_the_others_answer(start, machine, is_compared):
     machine.has_reproducible_snapshots = is_compared
     first, last = [await start(name, machine) for name in "ab"]
-    visitor = await start("visitor", machine, is_visitor=True)
+    temporary = await start("temporary", machine, is_temporary=True)
     await first.propose(b"add 1")
 
     machine.may_save.clear()
@@ -276,21 +279,24 @@ async def test_a_host_saves_at_its_stop_while_the_others_answer(start, machine, 
     await stopping
     await last.stop()
 
-    assert (saved_by(machine), await published(visitor)) == (["a", "b"], [2, 1])
+    assert (saved_by(machine), await published(temporary)) == (["a", "b"], [2, 1])
 
 
 @pytest.mark.parametrize("is_compared", [False, True])
-async def test_a_visitor_saves_only_what_it_has_asked_for(start, machine, is_compared):
+async def test_a_temporary_node_saves_only_what_it_has_asked_for(start, machine, is_compared):
     machine.has_reproducible_snapshots = is_compared
-    host, visitor = await start("a", machine), await start("visitor", machine, is_visitor=True)
+    host, temporary = (
+        await start("a", machine),
+        await start("temporary", machine, is_temporary=True),
+    )
     await host.propose(b"add 1")
 
     await host.take_snapshot()
-    await visitor.propose(b"add 1")
+    await temporary.propose(b"add 1")
 
     assert saved_by(machine) == ["a"]
-    await visitor.take_snapshot()
-    assert "visitor" in saved_by(machine)
+    await temporary.take_snapshot()
+    assert "temporary" in saved_by(machine)
 
 
 async def kill(node):

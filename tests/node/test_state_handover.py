@@ -184,7 +184,7 @@ async def test_the_upgrade_proceeds_if_no_snapshot_can_come(start, monkeypatch, 
     else:
         monkeypatch.setattr("dengine_sm.log._snapshot_exchange._DUTIES_S", 0)
         await (await start("a", wallet(1))).stop()
-        old = await start("client", wallet(1), is_visitor=True)
+        old = await start("client", wallet(1), is_temporary=True)
     await old.propose(b"7")
 
     assert await total(await start("b", wallet(2))) == 7

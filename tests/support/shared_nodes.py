@@ -22,11 +22,13 @@ class Cluster:
     def __init__(self, directory):
         self.directory, self.nodes, self._numbers = directory, [], count()
 
-    async def start(self, machine, *, is_visitor=False, clock=None):
+    async def start(self, machine, *, is_temporary=False, clock=None):
         data_dir = self.directory / f"node-{next(self._numbers)}"
         log = SharedLog(data_dir / "log", Unsynced(self.directory / "log.db"), timeout_s=10)
         building = builder(machine, data_dir).commit_log(log)
-        node = build_as(Role(is_visitor=is_visitor), building.clock(clock) if clock else building)
+        node = build_as(
+            Role(is_temporary=is_temporary), building.clock(clock) if clock else building
+        )
         await node.start()
         self.nodes.append(node)
         return node

@@ -73,13 +73,13 @@ class _SupportsPresent(Protocol):
         """
 
 
-class _SupportsVisit(Protocol):
+class _SupportsTemporary(Protocol):
     """An `EvaluationContext` that tells whether its node is the temporary node of a tool.
 
     A temporary node only commits its own requests. It runs no timers, and deploys nothing.
     """
 
-    is_visitor: bool
+    is_temporary: bool
 
 
 class _Batch:
@@ -114,8 +114,8 @@ class Evaluator:
         self._context, self._node = context, context.node
         clock = offered(context, _SupportsPresent)
         self._present = context.stamp if clock is None else clock.present
-        visit = offered(context, _SupportsVisit)
-        self._is_visitor = visit is not None and visit.is_visitor
+        role = offered(context, _SupportsTemporary)
+        self._is_temporary = role is not None and role.is_temporary
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
         self._decimal_context = service_context()
@@ -144,7 +144,7 @@ class Evaluator:
         Raises:
             SchemaError, ConversionFailed: the class does not fit the state.
         """
-        if self._is_visitor:
+        if self._is_temporary:
             return 0
         while not (state := self._state()).progress.switched_at:
             await self._append(effects.switch_entry(state.version))
@@ -204,7 +204,7 @@ class Evaluator:
 
     async def withdraw(self) -> None:
         """Tell the other nodes that this node stops; no commit may be under way or follow."""
-        if not self._is_visitor:
+        if not self._is_temporary:
             # The thread of a commit that was cancelled may still use the old evaluation.
             self._evaluation = self._state().new_evaluation()
             await self._deployer.withdraw()
@@ -221,7 +221,7 @@ class Evaluator:
         A node that has to wait for the write lease returns no outcomes. It is then called again, so
         that its turn carries all calls that have arrived during the wait.
         """
-        if self._is_visitor and not self._state().progress.base:
+        if self._is_temporary and not self._state().progress.base:
             raise NotRunningError(_NOT_DEPLOYED)
         # Later requests stay out of this batch, because they have to wait for the next timers of
         # the chain.
@@ -229,7 +229,7 @@ class Evaluator:
             requests = requests[: self._passing]
         left = 0
         try:
-            if not self._is_visitor:
+            if not self._is_temporary:
                 await self._deployer.before(requests)
                 self._forget_hung_timer()
             batch = _Batch(requests, None)
@@ -359,7 +359,7 @@ class Evaluator:
 
         A busy node of a cluster queues for its next turn with the write lease in the same append.
         """
-        if not self._node or self._is_visitor or isinstance(first, bytes):
+        if not self._node or self._is_temporary or isinstance(first, bytes):
             return await self._append_evaluated(effect)
         queues = self._lease.wants_next_turn(effect, first.began_s)
         if (result := await self._append_evaluated(effect, queues=queues)).succeeded:
@@ -396,7 +396,7 @@ class Evaluator:
             self._evaluated.metrics.add_answer("command", request.name, answer, request.began_s)
             # The node logs a crash, because a caller may swallow the error, as some web servers do.
             # A tool with a temporary node prints the error itself.
-            if type(value) is _CrashAnswer and not self._is_visitor:
+            if type(value) is _CrashAnswer and not self._is_temporary:
                 self._failures.add(value.cause(), "the command %s has crashed", request.name)
         if isinstance(request, bytes) or not request.is_local:
             return ApplyResult(index, _OUTCOMES[succeeded], value)
@@ -426,13 +426,13 @@ class Evaluator:
         if state is not self._evaluated:
             self._evaluation, self._evaluated = state.new_evaluation(), state
         evaluation = self._evaluation
-        evaluation.is_visitor = not self._deployer.is_service
+        evaluation.is_temporary = not self._deployer.is_service
         evaluation.decimal_context = self._decimal_context
         evaluation.check_code = self._deployer.role.check_command
         # Only the holder of the write lease runs timers, so that a timer that hangs stops no other
         # node.
         evaluation.timers.is_measured, evaluation.timers.passed_before = True, self._passed
-        evaluation.timers.may_run = has_lease and not evaluation.is_visitor
+        evaluation.timers.may_run = has_lease and not evaluation.is_temporary
         evaluation.timers.note = self._note.write
         if not self._node:
             return state.evaluate(evaluation, requests, self._present(), maintenance)

@@ -78,7 +78,7 @@ class Evaluation:
         """
         self.needs_deploy = False
         """Whether a command or timer of this batch needs a schema change that is not deployed."""
-        self.is_visitor = False
+        self.is_temporary = False
         """Whether only the requests run, without timers and maintenance, as on any node that is not
         the service.
         """
@@ -162,7 +162,7 @@ class Evaluation:
 
         for request in requests:
             may_be_due = rows.get(NEXT_DUE) != self.timers.without_due
-            if self.is_visitor and isinstance(request, bytes):
+            if self.is_temporary and isinstance(request, bytes):
                 may_be_due = False  # a purge, or cancelling a timer, needs no running service
             if may_be_due and not self.timers.run_due(seed, len(answers), is_full=is_full):
                 break
@@ -187,7 +187,7 @@ class Evaluation:
             if is_full():
                 break
         self.needs_deploy |= rows.has_missed_index or bool(rows.unenforced_index)
-        if not self.is_visitor:
+        if not self.is_temporary:
             maintenance.maintain(self)
         return answers
 
@@ -199,7 +199,7 @@ class Evaluation:
             return False, self.not_in_force(call)
         if call.key and (answer := self.keys.answer(call, self.elapsed_ms)):
             return answer
-        if self.is_visitor:
+        if self.is_temporary:
             try:
                 self.check_code(self.rows.get(SERVICE), operation)
             # This is a refusal and no crash of the command, so it is not stored for an idempotency
@@ -226,7 +226,7 @@ class Evaluation:
         except NotInForceError as exc:
             self.needs_deploy = True
             text = f"{call.name} writes {exc}, which takes force when all nodes have it"
-            if self.is_visitor:
+            if self.is_temporary:
                 text = f"{call.name} writes {exc}, which the service has not deployed"
             return False, self._pending(text)
         if call.key:

@@ -236,7 +236,7 @@ class ApplicationState(ReadableState):
                     maintenance(evaluation)
             answers = evaluation.run_batch(requests, int.from_bytes(id, "big"))
             requests = requests[: len(answers)]
-            if not evaluation.is_visitor:
+            if not evaluation.is_temporary:
                 self._notes.mark_secrets(overlay, requests)
             signatures, changes = self._notes.sign(overlay, requests), overlay.changes
             if not progress.base:

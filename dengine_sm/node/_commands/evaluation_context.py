@@ -32,7 +32,7 @@ class NodeContext:
         self.members, self.reached_for_s = core.members, core.log_abilities.reached_for_s
         self.show_check = CheckNote(core.directory.path).show
         """Puts the progress of a deploy's check into the status, or removes it."""
-        self.runs_tasks, self.is_visitor = core.config.node.run_tasks, core.role.is_visitor
+        self.runs_tasks, self.is_temporary = core.config.node.run_tasks, core.role.is_temporary
 
     def machine(self) -> Any:
         """Return the machine that answers reads, or raise `NotRunningError`."""

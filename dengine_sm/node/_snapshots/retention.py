@@ -129,14 +129,14 @@ class Purger:
         """Return what a full store has to keep, given the retention that its log stores."""
         if self._purges:
             return Wanted(HistorySection(), is_purge=True)
-        if self._role.is_visitor:
+        if self._role.is_temporary:
             return Wanted(HistorySection(max_age_s=math.inf))
         limits = self._role.new_history() or covering(self.history(), stored)
         return Wanted(limits, self._newest.size_bytes, self.min_log_bytes)
 
     def _count_published(self, times_ms: Sequence[int]) -> int:
         """Return how many snapshots of a shared log are retained, given when they were taken."""
-        if self._role.is_visitor and not self._purges:
+        if self._role.is_temporary and not self._purges:
             return len(times_ms) + 1
         newest, log = self._newest, self._cluster
         count = published_count(self.retention(), newest.size_bytes, self.min_log_bytes, times_ms)

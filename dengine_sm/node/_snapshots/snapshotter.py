@@ -42,13 +42,13 @@ logger = logging.getLogger("dengine_sm.snapshots")
 class Snapshotter:
     """Takes a snapshot when it is told to, and then has the history before it purged (NODE-9).
 
-    A visitor publishes the state of a custom machine only on request, since its code may be edited.
+    A temporary node publishes the state of a custom machine only on request, since its code may be edited.
     """
 
     def __init__(
         self, manager: MachineManager, applier: Applier, role: Role, config: NodeConfig
     ) -> None:
-        self._manager, self._applier, self.is_visitor = manager, applier, role.is_visitor
+        self._manager, self._applier, self.is_temporary = manager, applier, role.is_temporary
         self._store, self._writing = manager.snapshots, manager.snapshotting
         self._shared = manager.abilities.shared
         self.newest = NewestSnapshot(manager.snapshots)
@@ -187,7 +187,7 @@ class Snapshotter:
         index, log = self._manager.applied.index, self._manager.abilities.cluster
         self._work_at_mark_s, self.marked_s = self._applier.work_s, time.monotonic()
         is_optional = log is not None and log.is_mark_optional(index)
-        is_optional = is_optional or (self.is_visitor and self._manager.is_custom)
+        is_optional = is_optional or (self.is_temporary and self._manager.is_custom)
         if (is_optional and not waiting) or self._writing.locked() or self._obstacle():
             await self.skip_mark()
             self._decline(index)

@@ -39,7 +39,7 @@ class Turns:
         """For how long each host has been silent while this one has waited for it."""
 
     async def begin(self) -> None:
-        """Tell the other hosts that this one serves; a visitor does not."""
+        """Tell the other hosts that this one serves; a temporary node does not."""
         versions, log = self._manager.versions, self._abilities.cluster
         if versions is not None and versions.is_serving and log is not None:
             # Without a format, no other host leaves its last snapshot to this one.
@@ -76,7 +76,7 @@ class Turns:
         return False
 
     async def has_other_host(self) -> bool:
-        """Tell whether another live node serves; a visitor may ask too."""
+        """Tell whether another live node serves; a temporary node may ask too."""
         if (log := self._abilities.cluster) is None:
             return False
         live, duties = await log.other_nodes(), log.duties().items()

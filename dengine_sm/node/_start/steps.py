@@ -66,7 +66,7 @@ async def start(core: NodeCore, shutdown_event: asyncio.Event | None = None) -> 
                 await _identify_cluster(core)
                 caught_up = await _start_applying(core)
                 has_upgraded = await _accept_commands(core)
-                if not core.role.is_visitor:
+                if not core.role.is_temporary:
                     _start_background_work(core)
                 await _start_backup(core, has_upgraded)
                 if shutdown_event is not None:
@@ -165,7 +165,7 @@ async def _start_applying(core: NodeCore) -> LogId:
         parts = core.manager, core.log_abilities.cluster, core.proposer, applier, snapshotter
         core.upgrade = Upgrade(versions, *parts)
         applier.before_version = core.upgrade.before_entry if core.shared else None
-        if core.shared is not None and not (core.role.is_visitor or core.role.is_copy):
+        if core.shared is not None and not (core.role.is_temporary or core.role.is_copy):
             applier.before_replay = core.upgrade.before_replay
     core.applying = core.spawn(applier.run())
     await core.unless_failed(_catch_up(core, applied))
@@ -199,11 +199,11 @@ async def _accept_commands(core: NodeCore) -> bool:
     core.proposer.resume()
     core.proposer.accept()
     has_upgraded: bool = await core.unless_failed(_change_version(core))
-    if not core.role.is_visitor:
+    if not core.role.is_temporary:
         await core.unless_failed(_commit_settings(core))
     await core.unless_failed(_start_evaluator(core))
     naming = core.log_abilities.cluster
-    if naming and core.config.log.url and not core.role.is_visitor:
+    if naming and core.config.log.url and not core.role.is_temporary:
         await core.unless_failed(naming.name_format(format_of(core.running().machine)))
     await core.unless_failed(core.snapshotter.turns.begin())
     return has_upgraded
@@ -213,7 +213,7 @@ async def _change_version(core: NodeCore) -> bool:
     """Bring the log to the version of a custom machine; a tool leaves a shared log as it is."""
     if core.upgrade is None:
         return False
-    if core.role.is_visitor or (core.role.is_copy and core.shared is not None):
+    if core.role.is_temporary or (core.role.is_copy and core.shared is not None):
         core.upgrade.refrain()
         return False
     has_upgraded = await core.upgrade.run(core.directory.reached.index)
@@ -241,7 +241,7 @@ async def _start_evaluator(core: NodeCore) -> None:
     index = await core.committer.evaluator.start()
     core.applier.at_mark = core.snapshotter.at_mark
     core.committing = core.spawn(core.committer.run())
-    if core.role.is_visitor:
+    if core.role.is_temporary:
         return
     covering = core.spawn(core.snapshotter.cover(index))
     if core.shared is None:  # the snapshot of a cluster waits for the other nodes

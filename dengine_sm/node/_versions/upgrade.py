@@ -206,7 +206,7 @@ class Upgrade:
             self._proposer.fail(refusal, f"the node stopped ({cause})")
             self._applier.fail(refusal)
         try:
-            if self._snapshotter.is_visitor and await self._snapshotter.turns.has_other_host():
+            if self._snapshotter.is_temporary and await self._snapshotter.turns.has_other_host():
                 return  # its own code may be edited
             async with self._manager.snapshotting:  # the entry's mark has usually begun one
                 published = await log.newest_published()

@@ -341,10 +341,10 @@ async def test_a_crashed_timer_needs_its_version_until_it_has_run(tmp_path):
         await node.execute(code.NewShop.remind)
         assert (await node.describe_machine())["oldest_needed"] == 1
 
-    visitor = build_as(Role(is_visitor=True), builder(code.NewShop, tmp_path).clock(clock))
-    async with visitor:
-        assert await order(visitor, "retry", 1) == ""
-        assert (await visitor.describe_machine())["oldest_needed"] == 1
+    temporary = build_as(Role(is_temporary=True), builder(code.NewShop, tmp_path).clock(clock))
+    async with temporary:
+        assert await order(temporary, "retry", 1) == ""
+        assert (await temporary.describe_machine())["oldest_needed"] == 1
 
     async with builder(code.NewShop, tmp_path).clock(clock).build() as node:
         assert await node.execute(code.NewShop.look) == ["chair"]
@@ -387,7 +387,7 @@ async def test_a_cluster_runs_a_retry_once_despite_lost_conflicts(tmp_path, monk
         assert states(nodes[0]) == [(1, "failed", 1)]
         errors.clear()
 
-        assert await order(await cluster.start(Billing, is_visitor=True), "retry", 1) == ""
+        assert await order(await cluster.start(Billing, is_temporary=True), "retry", 1) == ""
 
         for node in nodes:
             assert (await node.execute(Billing.billed), states(node)) == (["ann"], [])

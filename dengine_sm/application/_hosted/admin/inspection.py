@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from dengine_sm._admin.visit import VISITOR
+from dengine_sm._admin.temporary_node import TEMPORARY_NAME
 from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._history.shared_log import OnServers
@@ -64,7 +64,7 @@ class Inspection:
             return position | {"entries": entries, "machine": machine}
         since = shown(log.oldest.time_ms) if log.oldest.time_ms else None
         return {
-            "name": VISITOR,
+            "name": TEMPORARY_NAME,
             "backend": self._backend,
             "running": True,
             "ready": None,

@@ -37,7 +37,7 @@ BRANCH = program("""
 """).Inventory
 
 
-async def test_a_visitor_runs_commands_but_no_deploy(tmp_path):
+async def test_a_temporary_node_runs_commands_but_no_deploy(tmp_path):
     clock = ManualClock()
     async with Cluster(tmp_path) as cluster:
         service = await cluster.start(Inventory, clock=clock)
@@ -46,15 +46,15 @@ async def test_a_visitor_runs_commands_but_no_deploy(tmp_path):
         await service.stop()
         clock.advance(3600)
 
-        visitor = await cluster.start(BRANCH, is_visitor=True, clock=clock)
-        before = rows_of(visitor)
-        assert await visitor.execute(BRANCH.add, "tea") == 4
+        temporary = await cluster.start(BRANCH, is_temporary=True, clock=clock)
+        before = rows_of(temporary)
+        assert await temporary.execute(BRANCH.add, "tea") == 4
         with pytest.raises(Rejected, match="the field notes, which the service has not"):
-            await visitor.execute(BRANCH.note)
+            await temporary.execute(BRANCH.note)
 
-        after = rows_of(visitor)
+        after = rows_of(temporary)
         assert all(before.get(key) == after.get(key) for key in (NODES, SCHEDULES, SCHEMA))
-        assert visitor._core.shared.node_name.encode() not in after[NODES]
+        assert temporary._core.shared.node_name.encode() not in after[NODES]
 
 
 SEAT = """
@@ -75,47 +75,47 @@ SEAT = """
 """
 
 
-async def test_a_visitor_runs_no_timer_and_no_command_before_a_due_one(tmp_path):
-    deployed, edited = (program(SEAT.format(who)).Seat for who in ("service", "visitor"))
+async def test_a_temporary_node_runs_no_timer_and_no_command_before_a_due_one(tmp_path):
+    deployed, edited = (program(SEAT.format(who)).Seat for who in ("service", "tool"))
     clock = ManualClock()
     async with Cluster(tmp_path) as cluster:
         service = await cluster.start(deployed, clock=clock)
         await service.execute(deployed.hold)
         await service.stop()
-        visitor = await cluster.start(edited, is_visitor=True, clock=clock)
-        assert await visitor.execute(edited.buy) == "held"
+        temporary = await cluster.start(edited, is_temporary=True, clock=clock)
+        assert await temporary.execute(edited.buy) == "held"
 
         clock.advance(60)
         with pytest.raises(NotRunningError, match="a timer is due"):
-            await visitor.execute(edited.buy)
-        await purge.purge(visitor)
+            await temporary.execute(edited.buy)
+        await purge.purge(temporary)
 
         await cluster.start(deployed, clock=clock)
-        assert await visitor.execute(edited.buy) == "released by the service"
+        assert await temporary.execute(edited.buy) == "released by the service"
 
 
-async def test_a_visitor_does_not_begin_a_log(tmp_path):
+async def test_a_temporary_node_does_not_begin_a_log(tmp_path):
     async with Cluster(tmp_path) as cluster:
-        visitor = await cluster.start(Inventory, is_visitor=True)
+        temporary = await cluster.start(Inventory, is_temporary=True)
         with pytest.raises(NotRunningError, match="no node has deployed"):
-            await visitor.execute(Inventory.add, "tea")
-        await visitor.stop()
-        assert visitor._core.log.last_log_id.index == 0
+            await temporary.execute(Inventory.add, "tea")
+        await temporary.stop()
+        assert temporary._core.log.last_log_id.index == 0
 
 
-async def test_a_visitor_deletes_history_only_for_a_purge(tmp_path):
+async def test_a_temporary_node_deletes_history_only_for_a_purge(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.start(Inventory)
         await cluster.nodes[0].stop()
-        visitor = await cluster.start(Inventory, is_visitor=True)
-        log = visitor._core.log
+        temporary = await cluster.start(Inventory, is_temporary=True)
+        log = temporary._core.log
         log.store.members = lambda members=log.store.members: only(log.node_name, members)
         for _ in range(4):
-            await visitor.execute(Inventory.add, "tea")
-            await visitor.take_snapshot()
+            await temporary.execute(Inventory.add, "tea")
+            await temporary.take_snapshot()
         assert len(await log._manifest.published()) == 4
 
-        await purge.purge(visitor)
+        await purge.purge(temporary)
         assert len(await log._manifest.published()) <= 2
 
 

@@ -34,7 +34,7 @@ from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
 
-VISITOR = "visitor"
+TEMPORARY_NAME = "visitor"
 """The name of a temporary node's directory, which also becomes a part of the node's name."""
 
 
@@ -48,7 +48,7 @@ def machine_for(format: str) -> Any:
 
 
 @asynccontextmanager
-async def visiting(
+async def temporary_node(
     config: NodeConfig, machine: Any, filled: Path | None = None
 ) -> AsyncIterator[Node]:
     """Yield a node that deploys nothing, runs no timers or tasks, and leaves no files behind.
@@ -60,17 +60,17 @@ async def visiting(
     """
     with scratch_for(NodeBuilder(config).state_machine(machine).source()) as scratch:
         if filled is not None:
-            shutil.move(filled, scratch / VISITOR)
-        section = attrs.evolve(config.node, name=VISITOR, data_dir=scratch / VISITOR)
+            shutil.move(filled, scratch / TEMPORARY_NAME)
+        section = attrs.evolve(config.node, name=TEMPORARY_NAME, data_dir=scratch / TEMPORARY_NAME)
         section = attrs.evolve(section, require_data=False)
         config = attrs.evolve(
             config, node=section, log=attrs.evolve(config.log, create=bool(filled))
         )
-        async with _visitor(config, machine) as node:
+        async with _build(config, machine) as node:
             yield node
 
 
-def visiting_in_place(config: NodeConfig, machine: Any) -> Node:
+def temporary_node_in_place(config: NodeConfig, machine: Any) -> Node:
     """Return a temporary node that runs in the directory of a stopped node.
 
     The node deploys nothing, and runs no timers or tasks. It deletes history only in a purge, and
@@ -81,8 +81,8 @@ def visiting_in_place(config: NodeConfig, machine: Any) -> Node:
     backup = config.backup if has_its_secret else attrs.evolve(config.backup, target="")
     backup = attrs.evolve(backup, auto_restore=False)
     history = HistorySection(max_age_s=math.inf)
-    return _visitor(attrs.evolve(config, history=history, backup=backup), machine)
+    return _build(attrs.evolve(config, history=history, backup=backup), machine)
 
 
-def _visitor(config: NodeConfig, machine: Any) -> Node:
-    return build_as(Role(is_visitor=True), NodeBuilder(config).state_machine(machine))
+def _build(config: NodeConfig, machine: Any) -> Node:
+    return build_as(Role(is_temporary=True), NodeBuilder(config).state_machine(machine))
