@@ -103,20 +103,22 @@ async def node_for(
         temporary = TemporaryDirectory(prefix="dengine-sm-", ignore_cleanup_errors=True)
         scratch = Path(stack.enter_context(temporary))
         given = config, scratch, machine, runs_code, question
-        visit: AbstractAsyncContextManager[Node] | Reached
+        node_or_answer: AbstractAsyncContextManager[Node] | Reached
         # Ctrl-C may abandon this daemon thread, which is safe because it only reads from servers.
         if data.kind is Kind.LOG:
-            visit = await in_daemon(partial(_on_log, *given), "dengine-sm-read")
+            node_or_answer = await in_daemon(partial(_on_log, *given), "dengine-sm-read")
         elif use is Use.READ and data.kind is Kind.BACKUP:
-            visit = await in_daemon(partial(_on_copy, data, *given), "dengine-sm-read")
+            node_or_answer = await in_daemon(partial(_on_copy, data, *given), "dengine-sm-read")
         elif use is Use.READ:
-            visit = await in_thread(_on_copy, data, *given)
+            node_or_answer = await in_thread(_on_copy, data, *given)
         else:
-            visit = _in_place(data, config, use, machine, runs_code, bool(target.config_file))
-        if isinstance(visit, Reached):
-            yield visit
+            node_or_answer = _in_place(
+                data, config, use, machine, runs_code, bool(target.config_file)
+            )
+        if isinstance(node_or_answer, Reached):
+            yield node_or_answer
             return
-        node = await stack.enter_async_context(visit)
+        node = await stack.enter_async_context(node_or_answer)
         # A service with other code would give the command another meaning.
         if runs_code and use is Use.WRITE:
             require_deployed(node)
