@@ -29,7 +29,7 @@ UNNAMED = "class "
 
 
 @attrs.frozen
-class Applicant:
+class MachineDescription:
     """The application that opens a log."""
 
     formats: Sequence[str]
@@ -90,9 +90,9 @@ async def find_header(
     return Found(None, format, is_empty, place)
 
 
-def header_for(found: Found, applicant: Applicant, store: LogStore, format: str) -> Header:
+def header_for(found: Found, machine: MachineDescription, store: LogStore, format: str) -> Header:
     """Return the header for a log without one, given the format of its newest snapshot."""
-    name = name_in(format or found.first_format) or applicant.name
+    name = name_in(format or found.first_format) or machine.name
     return Header(name, place_of(store), Origin.NODE if found.is_empty else Origin.EARLIER)
 
 
@@ -106,16 +106,16 @@ def refuse_empty(found: Found, store: LogStore) -> None:
         )
 
 
-def check_name(header: Header, applicant: Applicant, store: LogStore, format: str) -> None:
+def check_name(header: Header, machine: MachineDescription, store: LogStore, format: str) -> None:
     """Refuse another application, given the format of the newest snapshot, if any.
 
     Raises:
         ConfigError: the log holds the data of another application.
     """
     # A custom machine may take a new name, which the header gets at the next snapshot.
-    if applicant.reads(header.name) or (format and applicant.reads(name_in(format))):
+    if machine.reads(header.name) or (format and machine.reads(name_in(format))):
         return
-    name, own = name_in(format) or header.name, applicant.name
+    name, own = name_in(format) or header.name, machine.name
     text = f"{store.name} holds the data of {name!r}, but this process runs {own!r}. "
     text += f"To give it a log of its own, {own_log_hint(store)}"
     is_certain = bool(format) or header.origin != Origin.EARLIER
@@ -128,7 +128,7 @@ def check_name(header: Header, applicant: Applicant, store: LogStore, format: st
             is_certain = False
         else:
             # Without a snapshot, the log has only the name, and not the version.
-            text += rename_advice(format or f"{name}/1", applicant.formats[0])
+            text += rename_advice(format or f"{name}/1", machine.formats[0])
             text += "" if format else ", with the version that it had"
     if is_certain:
         raise ConfigError(text)

@@ -26,26 +26,26 @@ class HeaderKeeper:
         self._client, self._appender, self._follower = client, appender, follower
         self.header: Header | None = None
 
-    async def enter(self, applicant: _header.Applicant) -> None:
+    async def enter(self, machine: _header.MachineDescription) -> None:
         """Read the published snapshots and check the header; append one if there is none."""
         client, store = self._client, self._client.store
         while True:
             self._follower.published = published = await client.manifest.published()
             start = published[0].position.sequence if published else None
             format = published[0].metadata.format if published else ""
-            if applicant.is_too_old_for(format):
+            if machine.is_too_old_for(format):
                 return  # the node refuses that snapshot, and leaves the log unchanged
             tail = await client.tail(Place())
             try:
                 found = await _header.find_header(self._read, start, tail)
                 if not published and await client.manifest.published():
                     continue  # a seed has just finished
-                if found.header or not (applicant.may_create or client.metadata.identity):
+                if found.header or not (machine.may_create or client.metadata.identity):
                     _header.refuse_empty(found, store)
-                header = found.header or _header.header_for(found, applicant, store, format)
-                _header.check_name(header, applicant, store, format)
+                header = found.header or _header.header_for(found, machine, store, format)
+                _header.check_name(header, machine, store, format)
                 if found.header:
-                    _header.check_place(header, store, is_strict=applicant.is_strict)
+                    _header.check_place(header, store, is_strict=machine.is_strict)
                     self.header = header
                     return
                 # The next round sees whether another node, or a seed, has come first.

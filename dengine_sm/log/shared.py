@@ -27,7 +27,7 @@ from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._appender import Appender, outcome_of
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._follower import Follower
-from dengine_sm.log._header import Applicant, name_in
+from dengine_sm.log._header import MachineDescription, name_in
 from dengine_sm.log._header_keeper import HeaderKeeper
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
@@ -76,7 +76,7 @@ class SharedLog:
         self._directory = directory
         self._expected = ""
         """The identity of the log that this node has data of, or else that it has just found."""
-        self._applicant: Applicant | None = None
+        self._machine_description: MachineDescription | None = None
         self._client = client = StoreClient(directory, timeout_s, self._loss_error)
         self._appender = appender = Appender(client)
         self._follower = follower = Follower(client, appender)
@@ -89,15 +89,17 @@ class SharedLog:
 
     # Life
 
-    def open_for(self, applicant: Applicant) -> None:
+    def open_for(self, applicant: MachineDescription) -> None:
         """Make `open` refuse a log that is not this application's, or is still being filled."""
-        self._applicant, self._client.outage = applicant, Outage(self._directory.parent)
+        self._machine_description, self._client.outage = applicant, Outage(self._directory.parent)
 
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Connect, and find or make the log."""
         client, follower = self._client, self._follower
         failed_s = client.outage.failed_s  # `find_identity` may have waited for the servers
-        client.outage = Outage(self._directory.parent if self._applicant else None, failed_s)
+        client.outage = Outage(
+            self._directory.parent if self._machine_description else None, failed_s
+        )
         self._beating: asyncio.Task[None] | None = None
         await client.begin(self.store, clock, self.count_retained)
         self._appender.begin()
@@ -117,10 +119,10 @@ class SharedLog:
             if metadata.place.position:
                 await client.tail(metadata.place)
             # A refused process leaves no trace, neither in its directory nor among the members.
-            if self._applicant is None:
+            if self._machine_description is None:
                 follower.published = await self._manifest.published(may_be_filling=True)
             else:
-                await self._keeper.enter(self._applicant)
+                await self._keeper.enter(self._machine_description)
             await in_thread(metadata.open, client.identity.text)
             # The newest entry may be old. If this node went on with its time, what has passed
             # since would be lost, and keys would live longer.
@@ -134,7 +136,9 @@ class SharedLog:
             raise
 
     def _is_own_format(self, format: str) -> bool:
-        return self._applicant is not None and self._applicant.reads(name_in(format))
+        return self._machine_description is not None and self._machine_description.reads(
+            name_in(format)
+        )
 
     async def _check_embedded(self) -> None:
         """Refuse the directory of a single node, unless this log was seeded with all of it."""

@@ -75,7 +75,7 @@ class Site:
         config = attrs.evolve(config, log=attrs.evolve(config.log, create=create))
         node = NodeBuilder(config).state_machine(machine).commit_log(log).build()
         if not has_headers:
-            log._applicant = None
+            log._machine_description = None
         return node
 
     async def visit(self, *arguments, **options):

@@ -204,9 +204,9 @@ class LogFollower:
         _header.refuse_empty(found, store)
         if found.header is not None:
             name, is_strict = self._machine.data_name, self._machine.__is_strict__
-            applicant = _header.Applicant([application_format(name)], name)
+            machine = _header.MachineDescription([application_format(name)], name)
             format = published[0].metadata.format if published else ""
-            _header.check_name(found.header, applicant, store, format)
+            _header.check_name(found.header, machine, store, format)
             _header.check_place(found.header, store, is_strict=is_strict)
 
     async def _load(
