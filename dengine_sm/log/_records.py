@@ -290,7 +290,7 @@ def pack_skipped(node: str, indexes: Sequence[int]) -> bytes:
 
 
 @attrs.define
-class Mark:
+class SnapshotMarkState:
     """A place where all nodes take a snapshot."""
 
     position: Position
@@ -345,7 +345,7 @@ class RecordDecoder:
         self.position = start
         """Up to where everything was read."""
         self.read_bytes = self._answer_bytes = 0
-        self.marks = {start.index: Mark(start)}
+        self.marks = {start.index: SnapshotMarkState(start)}
         """The newest ones, by the index of the last entry before them."""
         self.heard_at: dict[str, int] = {}
         """The position of each node's latest question or answer in a roll call."""
@@ -471,11 +471,11 @@ class RecordDecoder:
         mark = self.marks.get(index)
         return self.read_bytes - (mark.bytes_before if mark else 0)
 
-    def _read_mark(self, items: list[Committed | SnapshotMark]) -> Mark:
+    def _read_mark(self, items: list[Committed | SnapshotMark]) -> SnapshotMarkState:
         for mark in self.marks.values():
             self._compare(mark, is_last=True)
         self.is_mark_extra, self._is_next_extra = self._is_next_extra, False
-        mark = self.marks.setdefault(self.position.index, Mark(self.position))
+        mark = self.marks.setdefault(self.position.index, SnapshotMarkState(self.position))
         mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
         mark.is_optional, mark.is_skipped, mark.skipped_by = False, False, set()
         mark.is_declined, mark.answer_bytes_before = False, self._answer_bytes
@@ -534,7 +534,7 @@ class RecordDecoder:
                 mark.checksum = checksum
             self._compare(mark, is_last=False)
 
-    def _compare(self, mark: Mark, *, is_last: bool) -> None:
+    def _compare(self, mark: SnapshotMarkState, *, is_last: bool) -> None:
         if mark.checksum is not None:
             log_id = LogId(self._term, mark.position.index)
             require_agreement(self._node, mark.checksum, mark.told, log_id, is_last=is_last)

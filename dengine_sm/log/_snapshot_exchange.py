@@ -16,7 +16,7 @@ from dengine_sm.log._follower import Follower
 from dengine_sm.log._header_keeper import HeaderKeeper
 from dengine_sm.log._records import (
     Activity,
-    Mark,
+    SnapshotMarkState,
     pack_extra,
     pack_handover,
     pack_mark,
@@ -184,6 +184,6 @@ class SnapshotExchange:
         return {name for at, mark in marks.items() if at > published for name in mark.awaited_by}
 
 
-def _is_answered(mark: Mark, awaited: set[str]) -> bool:
+def _is_answered(mark: SnapshotMarkState, awaited: set[str]) -> bool:
     """Tell whether a second node has told its checksum, or none of some nodes will."""
     return len(mark.told) > 1 or awaited <= mark.skipped_by
