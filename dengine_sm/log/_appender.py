@@ -90,4 +90,6 @@ def outcome_of(error: DEngineError) -> DEngineError:
     if isinstance(error, InDoubtError | DataLossError):
         return lasting_like(error, ProposalOutcomeUnknown(f"{error}; the command may be committed"))
     kind = NotRunningError if isinstance(error, NotRunningError) else CommitLogError
-    return lasting_like(error, kind(f"{error}; nothing was committed"))
+    refusal = kind(f"{error}; nothing was committed")
+    refusal.__cause__ = error  # a purge tells by its class that the store is full
+    return lasting_like(error, refusal)

@@ -30,7 +30,7 @@ UNNAMED = "class "
 
 @attrs.frozen
 class MachineDescription:
-    """The application that opens a log."""
+    """The state machine of the node that opens a log, as far as the header's checks need it."""
 
     formats: Sequence[str]
     """The snapshot formats that it reads; it writes the first."""

@@ -122,7 +122,10 @@ class Activity(StrEnum):
 
 
 class Duty(NamedTuple):
-    """What a host of a custom machine tells the others; a temporary node or 0.5.0 tells none."""
+    """What a host of a custom machine tells the other hosts in its duty record.
+
+    Temporary nodes, and releases before 0.6.0, write no duty record.
+    """
 
     format: str
     activity: str
@@ -291,7 +294,7 @@ def pack_skipped(node: str, indexes: Sequence[int]) -> bytes:
 
 @attrs.define
 class SnapshotMarkState:
-    """A place where all nodes take a snapshot."""
+    """What a node knows of one snapshot mark, the record at which all nodes take a snapshot."""
 
     position: Position
     """Of the newest mark after this entry; reads may lie between marks."""
@@ -319,6 +322,10 @@ class SnapshotMarkState:
     """The new nodes that have reached that entry, or have asked for this mark before it."""
     offered_by: list[str] = attrs.field(factory=list)
     """Those that would continue from their own state, in the log's order."""
+
+
+Mark = SnapshotMarkState
+"""The earlier name of `SnapshotMarkState`, which every release of the NATS plugin looks up here."""
 
 
 class RecordDecoder:

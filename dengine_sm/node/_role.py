@@ -1,4 +1,4 @@
-"""What a node is for: the service, a tool's visit, or work on a copy."""
+"""What a node is for: the service, a temporary node of a tool, or work on a copy."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ class Role:
     is_copy: bool = False
     """A node on a copy of a directory neither deploys nor runs timers."""
     is_temporary: bool = False
-    """A temporary node is the node of a tool, and commits only what it is asked to.
+    """Whether this is the temporary node of a tool or a client, which commits only on request.
 
-    It offers and deploys no schema or settings, runs no timer, task or maintenance, and deletes
-    history only for a purge.
+    Such a node offers and deploys no schema or settings, runs no timer, task or maintenance, and
+    deletes history only for a purge.
     """
     is_trial: bool = False
     """Whether the node only tries a start on a copy, before `auto_restore` takes a backup over."""

@@ -42,7 +42,8 @@ logger = logging.getLogger("dengine_sm.snapshots")
 class Snapshotter:
     """Takes a snapshot when it is told to, and then has the history before it purged (NODE-9).
 
-    A temporary node publishes the state of a custom machine only on request, since its code may be edited.
+    A temporary node publishes the state of a custom machine only on request, because the code of
+    such a node may be edited.
     """
 
     def __init__(
