@@ -101,14 +101,14 @@ def test_the_lint_finds_private_members_of_other_packages(tmp_path):
     assert sorted(private_uses(package)) == ["p/b.py:1: _x", "p/b.py:2: _y", "p/b.py:3: _hidden"]
 
 
-def test_no_test_module_imports_another():
+def test_no_module_imports_a_test_module():
     """What tests share belongs in a module of their folder, or in `tests/support/`."""
-    tests = sorted(Path(__file__).parent.rglob("test_*.py"))
-    names = {path.stem for path in tests}
+    modules = [*Path(__file__).parent.rglob("*.py")]
+    names = {path.stem for path in modules if path.stem.startswith("test_")}
     statement = re.compile(r"^ *(?:from [\w.]+ )?import (?:\([^)]*|.*)", re.MULTILINE)
     imported = {
         (str(path), word)
-        for path in tests
+        for path in modules
         for found in statement.findall(path.read_text())
         for word in re.findall(r"\w+", found)
         if word in names

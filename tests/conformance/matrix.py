@@ -28,9 +28,9 @@ sys.path.insert(0, str(ROOT / "tests"))
 
 from conformance import (  # noqa: E402 - found by the line above
     broken_engines,
+    broken_tallies,
     engines,
     stores,
-    test_optional,
 )
 from conformance.broken import BANKS, BROKEN, broken_subject, careful_bank_subject  # noqa: E402
 
@@ -84,7 +84,7 @@ def subject_named(name: str) -> Subject:
         return careful_bank_subject(name)
     if hasattr(broken_engines, name):
         return engines.subject_of(getattr(broken_engines, name))
-    return test_optional.subject_of(getattr(test_optional, name))
+    return broken_tallies.subject_of(getattr(broken_tallies, name))
 
 
 def machine_failures(name: str, clauses: Iterable[str]) -> Iterator[tuple[str, str]]:

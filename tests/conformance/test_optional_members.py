@@ -1,36 +1,31 @@
 """What a custom machine may offer: async start and stop, reproducible snapshots, `get_many`."""
 
-import gzip
-import json
-import time
-from functools import partial
-
 import pytest
+from conformance.broken_tallies import (
+    WORKLOAD,
+    InOrderOfArrival,
+    InOrderOfHashes,
+    ReadsOneByOne,
+    SortsTheKeys,
+    WithTheTime,
+    subject_of,
+)
 from conformance.trials import ShortTrial
-from hypothesis import strategies as st
 from support.cut_off_logs import Cable
 from support.polling import until_async
-from support.tallies import KEYS, Tally
+from support.tallies import Tally
 
 from dengine_sm import (
     NodeBuilder,
     NodeConfig,
     StateDivergenceError,
-    Survives,
 )
 from dengine_sm._base.codec import decode
 from dengine_sm.config import NodeSection
-from dengine_sm.conformance import StateMachineTests, Workload
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance import StateMachineTests
 from dengine_sm.conformance._suite import CHECKS
 from dengine_sm.log._records import pack_state
 from dengine_sm.log.shared import SharedLog
-
-WORKLOAD = Workload(
-    "tallies",
-    st.sampled_from(KEYS),
-    {"all": lambda machine: machine.get_many(KEYS), "a": lambda machine: machine.get(b"a")},
-)
 
 
 @pytest.mark.slow
@@ -40,44 +35,6 @@ class TestTally(StateMachineTests):
     @pytest.fixture
     def open_state_machine(self):
         return Tally
-
-
-class InOrderOfArrival(Tally):
-    def packed(self, counts):
-        return gzip.compress(json.dumps(counts).encode(), mtime=0)
-
-
-class InOrderOfHashes(Tally):
-    def packed(self, counts):
-        return gzip.compress(
-            json.dumps({k: counts[k] for k in sorted(counts, key=hash)}).encode(), mtime=0
-        )
-
-
-class WithTheTime(Tally):
-    def packed(self, counts):
-        return gzip.compress(json.dumps(counts, sort_keys=True).encode())
-
-
-class SortsTheKeys(Tally):
-    def get_many(self, keys):
-        return super().get_many(sorted(keys))
-
-
-class ReadsOneByOne(Tally):
-    def get_many(self, keys):
-        return [time.sleep(0.002) or self.get(key) for key in keys]
-
-
-def subject_of(machine):
-    workload = Workload(
-        "tallies", WORKLOAD.commands, {key.hex(): partial(_get, key) for key in KEYS}
-    )
-    return Subject(machine, Survives.NOTHING, workload, partial(subject_of, machine))
-
-
-def _get(key, machine):
-    return machine.get(key)
 
 
 @pytest.mark.slow

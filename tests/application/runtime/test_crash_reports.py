@@ -418,7 +418,8 @@ async def test_in_one_process_the_cause_is_the_original_exception(tmp_path):
 @pytest.mark.slow
 def test_the_frames_of_another_process_reach_sentry_and_traceback(tmp_path, events):
     source = (
-        "import sys, threading, dengine_sm\nfrom application.runtime.test_crash_reports import Billing\n"
+        "import sys, threading, dengine_sm\n"
+        "from application.runtime.test_crash_reports import Billing\n"
         "with dengine_sm.connect(Billing, sys.argv[1]) as billing:\n"
         "    print(billing.execute(Billing.add, 'basic')); threading.Event().wait()"
     )
