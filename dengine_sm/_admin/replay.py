@@ -263,6 +263,7 @@ async def _load(machine: StateMachine, name: str, snapshot: PublishedSnapshot, c
     try:
         await install_into(machine, snapshot.metadata, copy)
     except Exception as exc:
-        cause = f"{one_line(exc)}{raised_at(exc.__cause__ or exc)}"
+        # A word in the scratch path could pass for the name of a secret, and hide what follows it.
+        cause = f"{one_line(exc, without=f'{copy.parent}/')}{raised_at(exc.__cause__ or exc)}"
         last = snapshot.metadata.last_included
         raise SnapshotError(f"{name!r} cannot install the snapshot at {last}: {cause}") from exc

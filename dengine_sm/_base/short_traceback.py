@@ -12,10 +12,13 @@ from dengine_sm._base.source_lines import running_at
 _MOST_CHARS = 300
 
 
-def one_line(error: BaseException) -> str:
-    """Return an error's type and the start of its message, with apparent secrets masked."""
+def one_line(error: BaseException, *, without: str = "") -> str:
+    """Return an error's type and the start of its message, with apparent secrets masked.
+
+    The text `without` is removed from the message first.
+    """
     try:
-        text = masked_command(str(error)[: 10 * _MOST_CHARS])
+        text = masked_command(str(error).replace(without, "")[: 10 * _MOST_CHARS])
     except Exception:  # a user's `__str__` may raise anything
         text = "<str() failed>"
     return _cut(f"{type(error).__name__}: {text}" if text else type(error).__name__)

@@ -138,6 +138,15 @@ def test_a_raised_version_compares_only_its_own_commands(where):
     assert "KeyError" in cli(*words_for(Forgetful, where), code=4).stderr
 
 
+def test_a_scratch_path_that_looks_like_a_secret_hides_no_cause(tmp_path, monkeypatch):
+    run(Till, tmp_path / "data", b"100")
+    run(Raised, tmp_path / "data", b"100")
+    (scratch := tmp_path / "token").mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(scratch))
+
+    assert "KeyError" in cli(*words_for(Forgetful, tmp_path / "data"), code=4).stderr
+
+
 def test_commands_without_an_answer_do_not_count_but_their_rejection_is_found(where):
     run(Silent, where, b"100", b"-30", b"refuse")
 
