@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.loop_guard import running_loop, settle
 from dengine_sm._base.selector import new_selector
+from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import Worker
 from dengine_sm.errors import ClientError
 
@@ -34,6 +35,16 @@ class _BaseLoop(asyncio.SelectorEventLoop):
     def __init__(self, *, skips_polls: bool) -> None:
         super().__init__(new_selector(skips_polls=skips_polls))
         self.pool = Worker("dengine_sm pool", most_threads=32)
+
+    def _write_to_self(self) -> None:
+        """Wake the loop as asyncio does, but pass a signal handler's exception on to the caller.
+
+        asyncio ignores every `OSError` here, and a framework's `TimeoutError` is one.
+        """
+        try:
+            self._csock.send(b"\0")  # type: ignore[attr-defined]  # asyncio's wake-up socket
+        except (OSError, AttributeError) as exc:  # the socket is full, or the loop is closed
+            raise_interruption(exc)
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]  # passes all on
         if executor is None:

@@ -1,9 +1,11 @@
 import asyncio
 import contextlib
 import itertools
+import signal
 import sys
 import threading
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,6 +27,21 @@ def thread():
 @pytest.fixture(params=["blocking", "async"])
 def run(request, thread):
     return thread.run_async if request.param == "async" else partial(asyncio.to_thread, thread.run)
+
+
+def test_waking_the_thread_swallows_no_timeout_of_a_signal_handler(thread, monkeypatch):
+    def time_out(number, frame):
+        raise TimeoutError("the request took too long")
+
+    interrupted = SimpleNamespace(send=lambda _: signal.raise_signal(signal.SIGUSR1))
+    thread.run(asyncio.sleep(0))
+    earlier = signal.signal(signal.SIGUSR1, time_out)
+    with monkeypatch.context() as patch, pytest.raises(TimeoutError, match="too long"):
+        patch.setattr(thread._loop, "_csock", interrupted)
+        thread.call_soon(int)
+    signal.signal(signal.SIGUSR1, earlier)
+
+    assert thread.run(asyncio.sleep(0, "still works")) == "still works"
 
 
 async def hang(began, ended):
