@@ -32,7 +32,7 @@ class Prompt(Unsynced):
 @pytest.fixture(autouse=True)
 def _short_polls(monkeypatch):
     for name in (
-        "node._snapshotter._POLL_S",
+        "node._snapshots.schedule._POLL_S",
         "node._snapshots.turns._POLL_S",
         "log._membership._BEAT_S",
     ):
@@ -56,7 +56,9 @@ async def start(tmp_path):
 
 async def settled(node, index):
     snapshotter = core_of(node).snapshotter
-    await until_async(lambda: snapshotter.index >= index and not snapshotter._writing.locked())
+    await until_async(
+        lambda: snapshotter.newest.index >= index and not snapshotter._writing.locked()
+    )
 
 
 async def published(node):
