@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from itertools import islice
@@ -54,11 +53,12 @@ class CommandQueue:
         self.sender, self._hosting, self._timeout_s = sender, sender.hosting, sender.timeout_s
         self._lock = threading.RLock()
         """Guards the waiting calls. It is reentrant, because a signal handler may make a call."""
+        self._arrived: asyncio.Future[None]
         self._waiting: dict[Call, None] = {}
         self._pausing: dict[asyncio.Task[None], list[Call]] = {}
         """The calls that wait for their next attempt, by the task that will queue them again."""
-        self._wake: Callable[[], object] | None = None
-        """The function that wakes `run`, or None while `run` is awake."""
+        self._is_asleep = False
+        """Whether `run` waits for the future `_arrived`, and no caller has woken it yet."""
         self._expected = 0
         """`run` sleeps until this many calls wait."""
         self.session_ids: set[int] = set()
@@ -70,7 +70,7 @@ class CommandQueue:
     @property
     def is_idle(self) -> bool:
         """Whether no call waits in the queue or is being sent by `run`."""
-        return self._wake is not None and not (self._expected or self._pausing)
+        return self._is_asleep and not (self._expected or self._pausing)
 
     # In the caller's thread
 
@@ -83,9 +83,9 @@ class CommandQueue:
 
     def _append(self, calls: list[Call]) -> None:
         # Waking comes first: after Ctrl-C between the two steps, the calls would never be sent.
-        if self._wake is not None and len(self._waiting) + len(calls) >= self._expected:
-            self._wake()
-            self._wake = None
+        if self._is_asleep and len(self._waiting) + len(calls) >= self._expected:
+            self._loop.call_soon_threadsafe(_resume, self._arrived, context=Context())
+            self._is_asleep = False
         for call in calls:
             self._waiting[call] = None
 
@@ -119,20 +119,14 @@ class CommandQueue:
 
     async def run(self) -> None:
         """Send the calls until this coroutine is cancelled, and then fail the remaining calls."""
-        loop, arrived, calls = asyncio.get_running_loop(), asyncio.Event(), list[Call]()
-
-        def wake() -> None:
-            loop.call_soon_threadsafe(arrived.set, context=Context())
-
+        self._loop, calls = asyncio.get_running_loop(), list[Call]()
         try:
             while True:
-                if calls := self._take(wake):
-                    # Without the wait, busy callers form two groups that wait for each other.
-                    if (answered := await self._attempt(calls)) > 1:
-                        await self._gather(answered, arrived, wake)
-                else:
-                    await arrived.wait()
-                    arrived.clear()
+                if not (calls := self._take()):
+                    await self._arrived
+                elif (answered := await self._attempt(calls)) > 1:
+                    # Without this wait, busy callers form two groups that wait for each other.
+                    await self._gather(answered)
         finally:
             with self._lock:
                 self.is_closing = True
@@ -140,20 +134,20 @@ class CommandQueue:
             tell((call.waiter, closed(is_known=not call.may_have_run)) for call in calls)
             await cancel_all(self._pausing)
 
-    async def _gather(self, count: int, arrived: asyncio.Event, wake: Callable[[], object]) -> None:
+    async def _gather(self, count: int) -> None:
         """Wait briefly for `count` further calls, unless a full batch waits already."""
         with self._lock:
             if len(self._waiting) >= MAX_BATCH_COMMANDS:
                 return
-            self._wake, self._expected = wake, len(self._waiting) + count
-        timer = asyncio.get_running_loop().call_later(_GATHER_S, arrived.set)
-        await arrived.wait()
+            self._arrived, self._expected = self._loop.create_future(), len(self._waiting) + count
+            self._is_asleep = True
+        timer = self._loop.call_later(_GATHER_S, _resume, self._arrived)
+        await self._arrived
         timer.cancel()
-        arrived.clear()
         with self._lock:
-            self._wake, self._expected = None, 0
+            self._is_asleep, self._expected = False, 0
 
-    def _take(self, wake: Callable[[], object]) -> list[Call]:
+    def _take(self) -> list[Call]:
         """Remove the next batch. Either all or none of its calls may have run already."""
         calls, size_bytes = list[Call](), 0
         with self._lock:
@@ -165,7 +159,7 @@ class CommandQueue:
                 del self._waiting[call]
                 calls.append(call)
             if not calls:
-                self._wake = wake
+                self._arrived, self._is_asleep = self._loop.create_future(), True
         return calls
 
     async def _attempt(self, calls: list[Call]) -> int:
@@ -317,6 +311,11 @@ class CommandQueue:
         if call.session is not None:
             self._idle_sessions.append(call.session)
             call.session = None
+
+
+def _resume(arrived: asyncio.Future[None]) -> None:
+    if not arrived.done():  # a timer or a cancellation may have come first
+        arrived.set_result(None)
 
 
 def _pause_s(failures: int) -> float:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
-from typing import cast
 
 from dengine_sm._connect.call import Call
 from dengine_sm._connect.call_errors import command_error
@@ -18,7 +17,6 @@ from dengine_sm.client._client import send_envelope
 from dengine_sm.contract import ApplyResult
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
-from dengine_sm.node._commands.proposer import Proposer
 from dengine_sm.node._commands.session_request import opening_for, refusing_format
 from dengine_sm.node._commands.session_table import Refusal
 from dengine_sm.node._internal import core_of
@@ -82,7 +80,7 @@ class CustomSender(Sender):
             results = await asyncio.gather(*proposals, return_exceptions=True)
             return [one if isinstance(one, ApplyResult) else command_error(one) for one in results]
         try:
-            parts = cast("Proposer", core.entrance()).submit_many(commands)
+            parts = core.entrance().submit_many(commands)  # type: ignore[union-attr]  # a custom machine has no `Committer`
         except Exception as exc:
             return [command_error(exc)] * len(commands)
         outcomes: list[ApplyResult | Exception] = []
