@@ -7,7 +7,7 @@ from typing import Any
 
 from dengine_sm._connect.call_errors import as_from_server, closed
 from dengine_sm._connect.custom_sender import CustomSender
-from dengine_sm._connect.election import Happened
+from dengine_sm._connect.election_rules import Happened
 from dengine_sm._connect.fingerprint import FORMAT, CodeFingerprint
 from dengine_sm._connect.router import Router
 from dengine_sm.client.watch import wait_for_other

@@ -30,7 +30,7 @@ from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.service_decimals import SERVICE_CONTEXT
 from dengine_sm._base.signatures import attribute
-from dengine_sm._connect.election import Action, Failed, Happened, HostMet, SuccessorAnnounced
+from dengine_sm._connect.election_rules import Action, Failed, Happened, HostMet, SuccessorAnnounced
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.host import Hosting
 from dengine_sm._connect.inferred_service import warn_of_replacing

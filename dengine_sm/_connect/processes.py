@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from dengine_sm._connect.election import Action, Failed, Happened
+from dengine_sm._connect.election_rules import Action, Failed, Happened
 from dengine_sm._connect.host import Hosting
 from dengine_sm._connect.inferred_service import Process, Standing
 

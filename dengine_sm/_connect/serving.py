@@ -13,7 +13,7 @@ import attrs
 
 from dengine_sm._base.setting_names import as_written
 from dengine_sm._connect.command_socket import MOST_BYTES
-from dengine_sm._connect.election import Happened
+from dengine_sm._connect.election_rules import Happened
 from dengine_sm._connect.fingerprint import CodeFingerprint
 from dengine_sm._connect.host import Hosting
 from dengine_sm._connect.machine_for_election import HostPart

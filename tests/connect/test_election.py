@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from dengine_sm._connect.election import (
+from dengine_sm._connect.election_rules import (
     Action,
     Candidate,
     Failed,

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from dengine_sm._connect.call_errors import as_from_server, closed
-from dengine_sm._connect.election import Happened
+from dengine_sm._connect.election_rules import Happened
 from dengine_sm._connect.router import Router
 from dengine_sm._connect.sender import Sender
 from dengine_sm.application._hosted.connect.query_metrics import LocalQueries

@@ -9,7 +9,7 @@ from typing import cast
 from dengine_sm._connect.call import Call
 from dengine_sm._connect.call_errors import command_error
 from dengine_sm._connect.command_socket import Outcomes
-from dengine_sm._connect.election import Action, Happened
+from dengine_sm._connect.election_rules import Action, Happened
 from dengine_sm._connect.fingerprint import CodeFingerprint, GivesWay
 from dengine_sm._connect.sender import Sender
 from dengine_sm.application._hosted.connect.call import MachineCall
