@@ -18,7 +18,7 @@ from dengine_sm.errors import ClientError
 if TYPE_CHECKING:
     from prometheus_client import registry
 
-    from dengine_sm._connect.dispatcher import Dispatcher
+    from dengine_sm._connect.calls.dispatcher import Dispatcher
 else:
     registry = LazyModule("prometheus_client.registry")
 

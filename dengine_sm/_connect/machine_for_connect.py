@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Protocol
 import attrs
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.dispatcher import Dispatcher
-    from dengine_sm._connect.fingerprint import Description
-    from dengine_sm._connect.host import Hosting
+    from dengine_sm._connect.calls.dispatcher import Dispatcher
+    from dengine_sm._connect.election.fingerprint import Description
+    from dengine_sm._connect.election.worker import Hosting
     from dengine_sm._connect.target import Directory
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
     from dengine_sm.client import Client

@@ -36,7 +36,7 @@ from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.retries import Backoff
 from dengine_sm._base.threads import in_daemon, in_thread
-from dengine_sm._connect.serving import private_server, require_deployed
+from dengine_sm._connect.primary.node_runner import private_server, require_deployed
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, range_of

@@ -13,7 +13,7 @@ from connect.variants import new_worker as new_worker
 from support.polling import skip_time, until, until_async
 
 from dengine_sm import ClientError, connect, connect_async
-from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
 from dengine_sm.client import Client
 from dengine_sm.client._client import call_service
@@ -236,7 +236,9 @@ def test_a_close_lets_a_command_finish(workers, place):
 def test_a_call_that_waits_for_the_service_runs_when_its_connection_serves(
     new_worker, monkeypatch, call, expected
 ):
-    monkeypatch.setattr("dengine_sm._connect.dispatcher.FINISH_S", 0)  # any start takes longer
+    monkeypatch.setattr(
+        "dengine_sm._connect.calls.dispatcher.FINISH_S", 0
+    )  # any start takes longer
     worker = new_worker(**{"local_queries": False} if new_worker().is_typed else {})
     router = worker.dispatcher.router
     until(lambda: not router.has_calls)
@@ -252,7 +254,7 @@ def test_a_call_that_waits_for_the_service_runs_when_its_connection_serves(
 def test_a_failed_serve_does_not_wait_for_the_calls_that_needed_it(
     new_worker, monkeypatch, tmp_path
 ):
-    monkeypatch.setattr("dengine_sm._connect.dispatcher.FINISH_S", 0)
+    monkeypatch.setattr("dengine_sm._connect.calls.dispatcher.FINISH_S", 0)
     (tmp_path / "data").mkdir()
     worker = new_worker(timeout_s=1000)
     router = worker.dispatcher.router

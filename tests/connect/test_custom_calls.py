@@ -28,8 +28,8 @@ from dengine_sm import (
     connect,
     connect_async,
 )
-from dengine_sm._connect.command_socket import CommandServer
-from dengine_sm._connect.custom_socket import CustomServer
+from dengine_sm._connect.calls.command_socket import CommandServer
+from dengine_sm._connect.custom.call_server import CustomServer
 from dengine_sm.errors import UnsupportedError
 from dengine_sm.node._internal import core_of
 from dengine_sm.server._calls import Calls

@@ -36,7 +36,7 @@ from dengine_sm import (
     connect_async,
     sandbox,
 )
-from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm.client import Client
 from dengine_sm.config import (
     HistorySection,

@@ -14,8 +14,8 @@ from support.sums import Sum
 from support.urls import url as url
 
 from dengine_sm import ClientError, NodeBuilder, QueryError, StorageError, connect_async
-from dengine_sm._connect.command_socket import CommandServer
-from dengine_sm._connect.custom_router import CustomRouter
+from dengine_sm._connect.calls.command_socket import CommandServer
+from dengine_sm._connect.custom.router import CustomRouter
 from dengine_sm.errors import CommitLogError
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._reads.reads import Reads

@@ -5,7 +5,8 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from dengine_sm._connect.election_rules import (
+from dengine_sm._connect.election.fingerprint import CLASS, CodeFingerprint, GivesWay
+from dengine_sm._connect.election.rules import (
     Action,
     Candidate,
     Failed,
@@ -15,7 +16,6 @@ from dengine_sm._connect.election_rules import (
     SuccessorAnnounced,
     decide,
 )
-from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint, GivesWay
 
 
 @attrs.frozen

@@ -18,7 +18,7 @@ from support.site import site, source
 from support.variants import usually
 
 from dengine_sm import ClientError, CommandFailed, connect
-from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm.application._hosted.connect import call_server, dispatcher, query_thread, router
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.node._internal import core_of

@@ -132,7 +132,7 @@ def test_workers_that_stop_at_once_leave_a_snapshot(data, opened, machine, upgra
 def test_a_next_version_that_starts_during_a_handover_lets_the_old_one_save(
     data, opened, machine, upgraded, calls, monkeypatch
 ):
-    monkeypatch.setattr("dengine_sm._connect.election_loop._HANDOVER_MS", 100_000)
+    monkeypatch.setattr("dengine_sm._connect.election.loop._HANDOVER_MS", 100_000)
     host, worker = opened(machine, data), opened(machine, data)
     worker.execute(b"add 1")
     core, new = core_of(hosting(host).node), connect(upgraded, data)

@@ -20,7 +20,8 @@ from support.site import site, version_2
 from support.variants import spread, usually
 
 from dengine_sm import ConfigError, connect
-from dengine_sm.application._hosted.connect import readonly_rows, replica
+from dengine_sm.application._hosted.connect import read_cache as replica
+from dengine_sm.application._hosted.connect import readonly_rows
 from dengine_sm.errors import PluginError
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,9 @@ from support.cli import cli
 from support.etcd import run_etcd
 
 from dengine_sm import Machine, command, connect, query
-from dengine_sm._connect import loaded_code
-from dengine_sm.application._hosted.connect import local_reads, replica
+from dengine_sm._connect.election import loaded_code
+from dengine_sm.application._hosted.connect import local_reads
+from dengine_sm.application._hosted.connect import read_cache as replica
 from dengine_sm.node._process_notes import replica_warnings
 
 pytestmark = pytest.mark.slow

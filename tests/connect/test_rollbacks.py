@@ -11,7 +11,7 @@ from support.polling import until
 from support.variants import usually
 
 from dengine_sm import Machine, command, connect
-from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.election.worker import Hosting
 
 
 class Shop(Machine, strict=True, needs_serve=True):

@@ -31,7 +31,7 @@ from dengine_sm import (
     sandbox,
     table,
 )
-from dengine_sm._connect.router import Router
+from dengine_sm._connect.calls.router import Router
 from dengine_sm._connect.target import resolve
 from dengine_sm.application import SchemaError
 from dengine_sm.config import HistorySection, LogSection, NodeSection, ServerSection

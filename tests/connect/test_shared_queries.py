@@ -26,9 +26,9 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._admin.purge import purge
-from dengine_sm._connect import command_socket
+from dengine_sm._connect.calls import command_socket
 from dengine_sm.application._hosted.connect import feed, local_reads, log_follower
-from dengine_sm.application._hosted.connect.host_link import HostLink
+from dengine_sm.application._hosted.connect.primary_link import HostLink
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.shared import SharedLog

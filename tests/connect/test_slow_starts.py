@@ -14,7 +14,7 @@ from support.programs import Programs
 from support.variants import spread
 
 from dengine_sm import ClientError, DEngineError, connect, connect_async
-from dengine_sm._connect.router import Router
+from dengine_sm._connect.calls.router import Router
 from dengine_sm.files import DirectoryLock
 
 HANGS = """

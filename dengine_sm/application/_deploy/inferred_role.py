@@ -9,8 +9,13 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._connect import loaded_code
-from dengine_sm._connect.inferred_service import Process, Service, Standing, warn_of_replacing
+from dengine_sm._connect.election import loaded_code
+from dengine_sm._connect.election.inferred_service import (
+    Process,
+    Service,
+    Standing,
+    warn_of_replacing,
+)
 from dengine_sm.application._code_warnings import Code, WarningKind, warn
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.schema_agreement import Offer

@@ -14,7 +14,7 @@ from support.polling import until
 from support.shops import Code
 
 from dengine_sm import DeployPending, NodeBuilder, connect
-from dengine_sm._connect import command_queue
+from dengine_sm._connect.calls import command_queue
 
 NAMES = "abc"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dengine_sm._base.codec import encode
-from dengine_sm._connect.call import Call
+from dengine_sm._connect.calls.call import Call
 
 
 class MachineCall(Call):

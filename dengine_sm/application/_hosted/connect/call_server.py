@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from dengine_sm._base.codec import decode
-from dengine_sm._connect.command_socket import (
+from dengine_sm._connect.calls.command_socket import (
     MOST_BYTES,
     QUERY_BIT,
     SIZE,

@@ -331,7 +331,7 @@ class _Watch(Generic[R]):
         try:
             yield
         except DEngineError as exc:
-            from dengine_sm._connect.router import Router  # it imports the node
+            from dengine_sm._connect.calls.router import Router  # it imports the node
 
             if self._last is None or self._is_readonly or not Router.is_outage(exc):
                 raise

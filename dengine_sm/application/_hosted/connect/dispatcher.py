@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 
 from dengine_sm._base.loop_thread import too_late
-from dengine_sm._connect.call import Call
-from dengine_sm._connect.dispatcher import Dispatcher
-from dengine_sm._connect.fingerprint import CodeFingerprint
+from dengine_sm._connect.calls.call import Call
+from dengine_sm._connect.calls.dispatcher import Dispatcher
+from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm.application._hosted.connect.local_reads import LocalReader
 from dengine_sm.application._hosted.connect.router import Decode, MachineRouter
 from dengine_sm.contract import ApplyResult

@@ -21,7 +21,7 @@ from itertools import takewhile
 from typing import Any
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._connect.command_socket import Answer, CommandServer
+from dengine_sm._connect.calls.command_socket import Answer, CommandServer
 from dengine_sm.application._hosted.connect.key_rows import KeyRows
 from dengine_sm.application._runtime.state import complete_rows
 from dengine_sm.contract import ReadConsistency

@@ -34,18 +34,18 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
-from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.calls.unreachable_log import add_cause
+from dengine_sm._connect.election.worker import Hosting
 from dengine_sm._connect.target import Directory
-from dengine_sm._connect.unreachable_log import add_cause
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Machine
 from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError
 from dengine_sm.application._hosted.connect.follower_view import LogTail, TailedState
-from dengine_sm.application._hosted.connect.host_link import HostLink, HostTail
 from dengine_sm.application._hosted.connect.idle_watches import IdleWatches
 from dengine_sm.application._hosted.connect.log_follower import LogFollower
+from dengine_sm.application._hosted.connect.primary_link import HostLink, HostTail
+from dengine_sm.application._hosted.connect.read_cache import HostReplica, PastReplica, Replica
 from dengine_sm.application._hosted.connect.readonly_rows import RevokedError, open_readonly
-from dengine_sm.application._hosted.connect.replica import HostReplica, PastReplica, Replica
 from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError

@@ -24,7 +24,7 @@ from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import in_thread
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm.application import Application, Machine
-from dengine_sm.application._hosted.connect.replica import replayed
+from dengine_sm.application._hosted.connect.read_cache import replayed
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ClientError, CommitLogError, ConfigError, DataLossError

@@ -25,7 +25,7 @@ from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 from dengine_sm._base.service_decimals import service_context
 from dengine_sm._base.threads import in_daemon
-from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.election.worker import Hosting
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._deploy.dry_run import rounds

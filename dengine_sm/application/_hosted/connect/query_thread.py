@@ -14,7 +14,7 @@ from contextvars import copy_context
 
 from dengine_sm._base.forks import uninherited
 from dengine_sm._base.greenlets import is_patched
-from dengine_sm._connect.command_socket import CHUNK_BYTES, NO_SIGNAL
+from dengine_sm._connect.calls.command_socket import CHUNK_BYTES, NO_SIGNAL
 
 _IDLE_S = 0.5
 _MOST_THREADS = 16

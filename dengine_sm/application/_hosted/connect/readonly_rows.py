@@ -29,7 +29,7 @@ from dengine_sm._connect.target import Directory
 from dengine_sm._history.tail import tail_of
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._hosted.connect.follower_view import TailedState
-from dengine_sm.application._hosted.connect.replica import require_readable
+from dengine_sm.application._hosted.connect.read_cache import require_readable
 from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
 from dengine_sm.errors import StorageError
 from dengine_sm.node._state.data_directory import DataDirectory

@@ -8,10 +8,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
-from dengine_sm._connect.call_errors import as_from_server, closed
-from dengine_sm._connect.election_rules import Happened
-from dengine_sm._connect.router import Router
-from dengine_sm._connect.sender import Sender
+from dengine_sm._connect.calls.errors import as_from_server, closed
+from dengine_sm._connect.calls.router import Router
+from dengine_sm._connect.calls.sender import Sender
+from dengine_sm._connect.election.rules import Happened
 from dengine_sm.application._hosted.connect.query_metrics import LocalQueries
 from dengine_sm.client._client import apply_result, close_sessions, query_encoded
 from dengine_sm.client._servers import ArgumentRefusedError

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Sequence
 from typing import cast
 
-from dengine_sm._connect.call import Call
-from dengine_sm._connect.call_errors import command_error
-from dengine_sm._connect.command_socket import Outcomes
-from dengine_sm._connect.election_rules import Action, Happened
-from dengine_sm._connect.fingerprint import CodeFingerprint, GivesWay
-from dengine_sm._connect.sender import Sender
+from dengine_sm._connect.calls.call import Call
+from dengine_sm._connect.calls.command_socket import Outcomes
+from dengine_sm._connect.calls.errors import command_error
+from dengine_sm._connect.calls.sender import Sender
+from dengine_sm._connect.election.fingerprint import CodeFingerprint, GivesWay
+from dengine_sm._connect.election.rules import Action, Happened
 from dengine_sm.application._hosted.connect.call import MachineCall
 from dengine_sm.client._client import send_keyed
 from dengine_sm.contract import ApplyResult

@@ -10,11 +10,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dengine_sm._base.loop_thread import LoopThread, limit_of, too_late
-from dengine_sm._connect.call import Call
-from dengine_sm._connect.command_socket import SocketPool
-from dengine_sm._connect.router import FINISH_S, Router
-from dengine_sm._connect.unreachable_log import add_cause
-from dengine_sm._connect.waiters import Deadlines
+from dengine_sm._connect.calls.call import Call
+from dengine_sm._connect.calls.command_socket import SocketPool
+from dengine_sm._connect.calls.router import FINISH_S, Router
+from dengine_sm._connect.calls.unreachable_log import add_cause
+from dengine_sm._connect.calls.waiters import Deadlines
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError
 

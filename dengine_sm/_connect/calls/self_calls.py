@@ -8,7 +8,7 @@ from dengine_sm._simple.thread import current
 from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.host import Hosting
+    from dengine_sm._connect.election.worker import Hosting
     from dengine_sm._connect.target import Directory
 
 

@@ -9,7 +9,7 @@ from enum import IntEnum
 import attrs
 
 from dengine_sm._base.platform import boot_time_ns
-from dengine_sm._connect import loaded_code
+from dengine_sm._connect.election import loaded_code
 from dengine_sm._connect.target import Directory
 
 CLASS = loaded_code.CLASS

@@ -30,7 +30,7 @@ from typing import Protocol, TypeAlias, assert_never
 
 import attrs
 
-from dengine_sm._connect.fingerprint import CodeFingerprint, GivesWay
+from dengine_sm._connect.election.fingerprint import CodeFingerprint, GivesWay
 
 
 @attrs.frozen

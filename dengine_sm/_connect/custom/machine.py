@@ -11,11 +11,11 @@ from dengine_sm._base.format_names import MachineKind, as_declared
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._connect.custom_connection import AsyncCustomConnection, CustomConnection
-from dengine_sm._connect.fingerprint import FORMAT, Description
-from dengine_sm._connect.loaded_code import digest
+from dengine_sm._connect.election.fingerprint import FORMAT, Description
+from dengine_sm._connect.election.loaded_code import digest
 from dengine_sm._connect.machine_for_connect import Settings
-from dengine_sm._connect.machine_for_election import Sockets
 from dengine_sm._connect.opener import Opener
+from dengine_sm._connect.primary.machine_part import Sockets
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
 from dengine_sm._loader.source import MachineSource, format_of
@@ -29,8 +29,8 @@ from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.plugins import Backend, find, installed_spelling, structure_options
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.dispatcher import Dispatcher
-    from dengine_sm._connect.host import Hosting
+    from dengine_sm._connect.calls.dispatcher import Dispatcher
+    from dengine_sm._connect.election.worker import Hosting
     from dengine_sm.client import Client
 
 _UNSET = StateMachineSection()
@@ -73,10 +73,10 @@ class CustomMachine:
         self, settings: Settings, client: Client, hosting: Hosting | None, local: object
     ) -> Dispatcher:
         """Start the background thread of a connection."""
-        from dengine_sm._connect.custom_dispatcher import CustomDispatcher
-        from dengine_sm._connect.custom_router import CustomRouter
-        from dengine_sm._connect.custom_sender import CustomSender
-        from dengine_sm._connect.election_loop import ElectionLoop
+        from dengine_sm._connect.custom.dispatcher import CustomDispatcher
+        from dengine_sm._connect.custom.router import CustomRouter
+        from dengine_sm._connect.custom.sender import CustomSender
+        from dengine_sm._connect.election.loop import ElectionLoop
 
         election = None
         if hosting is not None:
@@ -92,7 +92,7 @@ class CustomMachine:
 
     def sockets(self, directory: Directory) -> Sockets:
         """Return the command socket."""
-        from dengine_sm._connect.custom_socket import CustomServer
+        from dengine_sm._connect.custom.call_server import CustomServer
 
         return Sockets({directory.command_socket: CustomServer})
 

@@ -27,8 +27,8 @@ from dengine_sm._locations.parsing import parse
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._hosted.connect.errors import TooLargeError
 from dengine_sm.application._hosted.connect.follower_view import LogTail
-from dengine_sm.application._hosted.connect.host_link import HostLink, HostTail
 from dengine_sm.application._hosted.connect.key_rows import KeyRows
+from dengine_sm.application._hosted.connect.primary_link import HostLink, HostTail
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError

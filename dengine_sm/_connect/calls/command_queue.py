@@ -21,11 +21,11 @@ from typing import cast
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
-from dengine_sm._connect.call import Call
-from dengine_sm._connect.call_errors import TEMPORARY, closed, failure
-from dengine_sm._connect.command_socket import CommandClient, Outcomes, send_batch
-from dengine_sm._connect.sender import Sender
-from dengine_sm._connect.waiters import tell
+from dengine_sm._connect.calls.call import Call
+from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
+from dengine_sm._connect.calls.errors import TEMPORARY, closed, failure
+from dengine_sm._connect.calls.sender import Sender
+from dengine_sm._connect.calls.waiters import tell
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log._envelopes import SEQUENCE_PASSED, SESSION_UNKNOWN

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from dengine_sm._connect.call_errors import as_from_server, closed
-from dengine_sm._connect.custom_sender import CustomSender
-from dengine_sm._connect.election_rules import Happened
-from dengine_sm._connect.fingerprint import FORMAT, CodeFingerprint
-from dengine_sm._connect.router import Router
+from dengine_sm._connect.calls.errors import as_from_server, closed
+from dengine_sm._connect.calls.router import Router
+from dengine_sm._connect.custom.sender import CustomSender
+from dengine_sm._connect.election.fingerprint import FORMAT, CodeFingerprint
+from dengine_sm._connect.election.rules import Happened
 from dengine_sm.client.watch import wait_for_other
 from dengine_sm.errors import ClientError, DEngineError, QueryError
 from dengine_sm.node import Node

@@ -12,10 +12,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Sequence
 from typing import ClassVar, cast
 
-from dengine_sm._connect.call import Call
-from dengine_sm._connect.command_socket import CommandClient, Outcomes, send_batch
-from dengine_sm._connect.election_loop import ElectionLoop
-from dengine_sm._connect.fingerprint import CodeFingerprint
+from dengine_sm._connect.calls.call import Call
+from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
+from dengine_sm._connect.election.fingerprint import CodeFingerprint
+from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm.client import Client
 from dengine_sm.contract import ApplyResult
 from dengine_sm.node import Node

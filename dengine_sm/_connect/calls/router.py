@@ -15,9 +15,9 @@ from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.retries import Backoff
 from dengine_sm._connect import metrics
-from dengine_sm._connect.call_errors import TEMPORARY, closed, failure
-from dengine_sm._connect.command_queue import FIRST_PAUSE_S, LONGEST_PAUSE_S, CommandQueue
-from dengine_sm._connect.sender import Sender
+from dengine_sm._connect.calls.command_queue import FIRST_PAUSE_S, LONGEST_PAUSE_S, CommandQueue
+from dengine_sm._connect.calls.errors import TEMPORARY, closed, failure
+from dengine_sm._connect.calls.sender import Sender
 from dengine_sm.errors import ClientError, CommitLogError, DEngineError
 from dengine_sm.node import Node
 

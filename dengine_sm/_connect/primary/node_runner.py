@@ -12,14 +12,14 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.setting_names import as_written
-from dengine_sm._connect.command_socket import MOST_BYTES
-from dengine_sm._connect.election_rules import Happened
-from dengine_sm._connect.fingerprint import CodeFingerprint
-from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.machine_for_election import HostPart
-from dengine_sm._connect.processes import LiveProcesses
-from dengine_sm._connect.shared_retention import SharedRetention
-from dengine_sm._connect.start_failures import not_deployed
+from dengine_sm._connect.calls.command_socket import MOST_BYTES
+from dengine_sm._connect.election.fingerprint import CodeFingerprint
+from dengine_sm._connect.election.rules import Happened
+from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.primary.machine_part import HostPart
+from dengine_sm._connect.primary.processes import LiveProcesses
+from dengine_sm._connect.primary.shared_retention import SharedRetention
+from dengine_sm._connect.primary.start_failures import not_deployed
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import ServerSection

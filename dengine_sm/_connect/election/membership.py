@@ -22,10 +22,10 @@ import attrs
 
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import is_daemonic, lock
-from dengine_sm._connect.election_rules import Candidate
-from dengine_sm._connect.fingerprint import CLASS, Description
-from dengine_sm._connect.inferred_service import Process, Service, Standing
-from dengine_sm._connect.loaded_code import differences
+from dengine_sm._connect.election.fingerprint import CLASS, Description
+from dengine_sm._connect.election.inferred_service import Process, Service, Standing
+from dengine_sm._connect.election.loaded_code import differences
+from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.target import Directory
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import StorageError

@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from dengine_sm._connect.command_socket import MOST_BYTES
-from dengine_sm._connect.fingerprint import CodeFingerprint
+from dengine_sm._connect.calls.command_socket import MOST_BYTES
+from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm.files import storage_errors
 from dengine_sm.rpc import _unix
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from dengine_sm._connect.election_rules import Action, Failed, Happened
-from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.inferred_service import Process, Standing
+from dengine_sm._connect.election.inferred_service import Process, Standing
+from dengine_sm._connect.election.rules import Action, Failed, Happened
+from dengine_sm._connect.election.worker import Hosting
 
 if TYPE_CHECKING:
     from dengine_sm.application._deploy.inferred_role import Claim

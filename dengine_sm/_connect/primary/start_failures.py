@@ -10,8 +10,8 @@ import os
 
 from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.format_names import is_older
-from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.self_calls import SelfCallError
+from dengine_sm._connect.calls.self_calls import SelfCallError
+from dengine_sm._connect.election.worker import Hosting
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm._rejected import Rejected
 from dengine_sm.errors import (

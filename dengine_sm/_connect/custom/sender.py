@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Sequence
 
-from dengine_sm._connect.call import Call
-from dengine_sm._connect.call_errors import command_error
-from dengine_sm._connect.command_socket import Outcomes
-from dengine_sm._connect.election_loop import ElectionLoop
-from dengine_sm._connect.fingerprint import FORMAT, CodeFingerprint
-from dengine_sm._connect.sender import Sender
-from dengine_sm._connect.start_failures import not_deployed, other_version
+from dengine_sm._connect.calls.call import Call
+from dengine_sm._connect.calls.command_socket import Outcomes
+from dengine_sm._connect.calls.errors import command_error
+from dengine_sm._connect.calls.sender import Sender
+from dengine_sm._connect.election.fingerprint import FORMAT, CodeFingerprint
+from dengine_sm._connect.election.loop import ElectionLoop
+from dengine_sm._connect.primary.start_failures import not_deployed, other_version
 from dengine_sm.client import Client
 from dengine_sm.client._client import send_envelope
 from dengine_sm.contract import ApplyResult

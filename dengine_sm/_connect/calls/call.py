@@ -6,7 +6,7 @@ import time
 from abc import ABC, abstractmethod
 from typing import ClassVar
 
-from dengine_sm._connect.waiters import Waiter
+from dengine_sm._connect.calls.waiters import Waiter
 
 
 class Call(ABC):

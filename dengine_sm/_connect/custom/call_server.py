@@ -10,8 +10,8 @@ import asyncio
 from contextlib import suppress
 
 from dengine_sm._base.codec import decode
-from dengine_sm._connect.command_socket import MOST_BYTES, Answer, CommandServer
-from dengine_sm._connect.custom_sender import CustomSender
+from dengine_sm._connect.calls.command_socket import MOST_BYTES, Answer, CommandServer
+from dengine_sm._connect.custom.sender import CustomSender
 from dengine_sm.errors import ClientError, QueryError
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node._internal import core_of

@@ -10,8 +10,8 @@ from contextlib import closing, suppress
 from typing import Any
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._connect.command_socket import CommandClient
-from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.calls.command_socket import CommandClient
+from dengine_sm._connect.election.worker import Hosting
 from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError
 from dengine_sm.application._hosted.connect.feed import WAIT_S, Request
 from dengine_sm.entries import EntryBlock

@@ -6,8 +6,8 @@ from functools import partial
 
 import attrs
 
-from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.machine_for_election import Sockets
+from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.primary.machine_part import Sockets
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
 from dengine_sm._loader.source import MachineSource

@@ -13,7 +13,10 @@ from typing import Protocol
 
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._connect.election_rules import (
+from dengine_sm._connect.election.fingerprint import CodeFingerprint, Description, GivesWay
+from dengine_sm._connect.election.membership import Membership
+from dengine_sm._connect.election.peers import Peers
+from dengine_sm._connect.election.rules import (
     Action,
     Candidate,
     Event,
@@ -21,9 +24,6 @@ from dengine_sm._connect.election_rules import (
     RetentionCompared,
     decide,
 )
-from dengine_sm._connect.fingerprint import CodeFingerprint, Description, GivesWay
-from dengine_sm._connect.membership import Membership
-from dengine_sm._connect.peers import Peers
 from dengine_sm._connect.target import Directory
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import ClientError

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from dengine_sm._connect.host import DeployCheck
+    from dengine_sm._connect.election.worker import DeployCheck
     from dengine_sm._connect.target import Directory
     from dengine_sm._loader.source import MachineSource
     from dengine_sm.entries import EntryBlock

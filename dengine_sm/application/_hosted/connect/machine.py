@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import attrs
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._connect.fingerprint import Description
-from dengine_sm._connect.loaded_code import program_names
+from dengine_sm._connect.election.fingerprint import Description
+from dengine_sm._connect.election.loaded_code import program_names
 from dengine_sm._connect.machine_for_connect import Settings
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory
@@ -20,8 +20,8 @@ from dengine_sm.application._model.schema_agreement import offer_of
 
 # Methods import the rest when a connection opens, so that a program's own import stays fast.
 if TYPE_CHECKING:
-    from dengine_sm._connect.dispatcher import Dispatcher
-    from dengine_sm._connect.host import Hosting
+    from dengine_sm._connect.calls.dispatcher import Dispatcher
+    from dengine_sm._connect.election.worker import Hosting
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
@@ -88,9 +88,9 @@ class HostedMachine:
         self, settings: Settings, client: Client, hosting: Hosting | None, local: LocalReader | None
     ) -> Dispatcher:
         """Start the background thread of a connection."""
-        from dengine_sm._connect.election_loop import ElectionLoop
+        from dengine_sm._connect.election.loop import ElectionLoop
         from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
-        from dengine_sm.application._hosted.connect.host_part import MachineHostPart
+        from dengine_sm.application._hosted.connect.primary_part import MachineHostPart
         from dengine_sm.application._hosted.connect.router import MachineRouter
         from dengine_sm.application._hosted.connect.sender import MachineSender
 

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.threads import QueryThreads
-from dengine_sm._connect.command_socket import CommandClient
-from dengine_sm._connect.custom_router import CustomRouter
-from dengine_sm._connect.dispatcher import Dispatcher
-from dengine_sm._connect.waiters import Waiter, tell
+from dengine_sm._connect.calls.command_socket import CommandClient
+from dengine_sm._connect.calls.dispatcher import Dispatcher
+from dengine_sm._connect.calls.waiters import Waiter, tell
+from dengine_sm._connect.custom.router import CustomRouter
 from dengine_sm.errors import NotRunningError, ProposalOutcomeUnknown, QueryError
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._reads.reads import Asked

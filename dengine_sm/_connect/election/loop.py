@@ -30,15 +30,15 @@ from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.service_decimals import SERVICE_CONTEXT
 from dengine_sm._base.signatures import attribute
-from dengine_sm._connect.election_rules import Action, Failed, Happened, HostMet, SuccessorAnnounced
-from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
-from dengine_sm._connect.host import Hosting
-from dengine_sm._connect.inferred_service import warn_of_replacing
-from dengine_sm._connect.machine_for_election import HostPart
-from dengine_sm._connect.peers import receive, send
-from dengine_sm._connect.processes import LiveProcesses
-from dengine_sm._connect.serving import NodeRunner
-from dengine_sm._connect.start_failures import StartFailures
+from dengine_sm._connect.election.fingerprint import CLASS, CodeFingerprint
+from dengine_sm._connect.election.inferred_service import warn_of_replacing
+from dengine_sm._connect.election.peers import receive, send
+from dengine_sm._connect.election.rules import Action, Failed, Happened, HostMet, SuccessorAnnounced
+from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.primary.machine_part import HostPart
+from dengine_sm._connect.primary.node_runner import NodeRunner
+from dengine_sm._connect.primary.processes import LiveProcesses
+from dengine_sm._connect.primary.start_failures import StartFailures
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm._simple.thread import OWNER
 from dengine_sm.errors import (

@@ -23,7 +23,7 @@ import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._connect.loaded_code import differences
+from dengine_sm._connect.election.loaded_code import differences
 
 _MOST_PROGRAMS = 32
 
