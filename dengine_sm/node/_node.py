@@ -46,7 +46,8 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
         shutdown_event: asyncio.Event | None = None,
         _role: Role = DEFAULT_ROLE,
     ) -> None:
-        self.config, self._shutdown_event = config, shutdown_event
+        self.config = config
+        self._shutdown_event = shutdown_event
         self._core = NodeCore(source, log, config, clock, _role)
 
     async def __aenter__(self) -> Self:
