@@ -55,7 +55,7 @@ import zlib
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import StrEnum, auto
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import attrs
 
@@ -211,7 +211,7 @@ def pack_retention(node: str, retention: Retention) -> bytes:
     return encode([node, "retention", [*retention]])
 
 
-def _state_in(record: Record) -> object:
+def _state_in(record: Record) -> Any:
     """Return the decoded content of a `state` record; None for any other or unreadable record."""
     with suppress(ValueError):
         return decode(record.data) if record.kind == "state" else None
