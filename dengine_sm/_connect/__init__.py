@@ -1,17 +1,19 @@
 """`connect`: a state machine for the threads and processes of a service.
 
-One process hosts the node of a directory, and the others send it their commands:
+One process, the primary worker, runs the node of a directory, and the other processes call it.
 
-    query              Connection ─▶ LocalReader, in the caller's thread
-    blocking command   Connection ─▶ Dispatcher ─▶ CommandClient ─▶ the hosting process
-    anything else      Connection ─▶ Router ─▶ the node in this process, or a Client
+    connection.py, target.py   `connect` checks its arguments, and finds the directory or servers
+    opener.py                  opens a connection at its first call, and again after a fork
+    calls/                     the way of a command or query to the node, and the rules of retries
+    election/                  who becomes the primary worker, and whose code is deployed
+    primary/                   how the primary worker starts, serves and stops the node
+    custom/                    what only a custom state machine needs
 
-The `Router` runs in a background thread. So does the `ElectionLoop`, which carries out what
-`election.decide` says about who hosts and deploys.
+Each open connection has one background thread, which runs its router, its queue of commands and
+its election, and also the node while this process is the primary worker.
 
-This folder serves any machine, and asks it through `Hosted` and `HostPart`. The `custom_` files
-answer for a custom machine. `application/_hosted/connect/` answers for a `Machine`, and has the
-first two paths.
+This package serves any machine, and asks it through `Connectable` and `PrimaryPart`.
+`application/_hosted/connect/` answers for a `Machine`, and runs its local queries.
 
 If the directory, its log or its sockets are replaced or deleted, no write into the old files is
 acknowledged. The node restarts on the new files; while there are none, calls raise `DataLossError`.

@@ -11,7 +11,7 @@ import attrs
 if TYPE_CHECKING:
     from dengine_sm._connect.calls.dispatcher import Dispatcher
     from dengine_sm._connect.election.fingerprint import Description
-    from dengine_sm._connect.election.worker import Hosting
+    from dengine_sm._connect.election.worker import WorkerState
     from dengine_sm._connect.target import Directory
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
     from dengine_sm.client import Client
@@ -44,7 +44,7 @@ class Settings:
         return (decimal.getcontext() if directory.is_served else self.program_context).copy()
 
 
-class Hosted(Protocol):
+class Connectable(Protocol):
     """A machine for `connect`: what `__hosted__` of its class returns, or a `CustomMachine`.
 
     Two of them are equal if they have the same class and options.
@@ -61,11 +61,15 @@ class Hosted(Protocol):
         """Return what `connect` or `connect_async` returns."""
 
     def reader(
-        self, settings: Settings, directory: Directory, hosting: Hosting | None, may_share: bool
+        self, settings: Settings, directory: Directory, worker: WorkerState | None, may_share: bool
     ) -> LocalReader | None:
         """Return what runs queries in the caller's thread; None if the node answers them all."""
 
     def dispatcher(
-        self, settings: Settings, client: Client, hosting: Hosting | None, local: LocalReader | None
+        self,
+        settings: Settings,
+        client: Client,
+        worker: WorkerState | None,
+        local: LocalReader | None,
     ) -> Dispatcher:
-        """Start the background thread of a connection; `hosting` is None for servers."""
+        """Start the background thread of a connection; `worker` is None for servers."""

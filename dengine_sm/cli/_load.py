@@ -47,7 +47,7 @@ from dengine_sm.cli._output import (
     progress_bar,
 )
 from dengine_sm.cli._resume import ResumeFile
-from dengine_sm.cli._running import hosted_address
+from dengine_sm.cli._running import primary_address
 from dengine_sm.cli._target import Target, Use, json_option, machine_option
 from dengine_sm.cli._types import EXISTING_FILE, UserPath
 from dengine_sm.errors import ClientError, ConfigError, DEngineError, StorageError
@@ -380,7 +380,7 @@ def _is_served(target: Target) -> bool:
     A directory that is given with `--from` is always read from its files.
     """
     if target.kind is Kind.DIRECTORY and target.spelling == "--target":
-        return bool(hosted_address(target.location.path))
+        return bool(primary_address(target.location.path))
     return target.kind is Kind.SERVERS
 
 

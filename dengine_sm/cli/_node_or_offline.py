@@ -44,7 +44,7 @@ from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind, Location
 from dengine_sm.cli._import_class import MissingCodeError, import_machine, machine_of_stopped
 from dengine_sm.cli._output import progress_bar
-from dengine_sm.cli._running import address_in, hosted_address, is_in_use
+from dengine_sm.cli._running import address_in, is_in_use, primary_address
 from dengine_sm.cli._target import Target, Use
 from dengine_sm.config import BackupSection, LogSection, NodeConfig
 from dengine_sm.errors import (
@@ -153,7 +153,7 @@ def running_node(target: Target) -> str | None:
     config = target.config()
     # For a URL, skip the server of `dengine-sm run`: it may require a login, whereas the URL itself
     # gives access.
-    return (hosted_address if config.log.url else address_in)(config.node.data_dir)
+    return (primary_address if config.log.url else address_in)(config.node.data_dir)
 
 
 def _on_log(

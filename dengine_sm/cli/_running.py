@@ -39,7 +39,7 @@ def noting_address(data_dir: Path, address: str, has_tls: bool) -> Iterator[None
 
 def address_in(data_dir: Path) -> str | None:
     """Return the address of the node that `connect` or `dengine-sm run` runs in a directory."""
-    if hosted := hosted_address(data_dir):
+    if hosted := primary_address(data_dir):
         return hosted
     with suppress(OSError, ValueError, TypeError):
         address, host, pid = json.loads((data_dir / _ADDRESS).read_text())
@@ -51,7 +51,7 @@ def address_in(data_dir: Path) -> str | None:
     return None
 
 
-def hosted_address(data_dir: Path) -> str | None:
+def primary_address(data_dir: Path) -> str | None:
     """Return the socket address of a directory's primary worker, or None if it has none."""
     with suppress(OSError):  # a killed primary worker leaves its socket
         _unix.connect(str(socket_of(data_dir))).close()

@@ -17,7 +17,7 @@ from typing import Any
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 
-_FOLDER, _REPLICA, _CHECK = ".connect", "replica-", "check-"
+_FOLDER, _READ_CACHE, _CHECK = ".connect", "replica-", "check-"
 _KEY = "deploy_progress"
 _MOST_READS = 5
 
@@ -61,10 +61,10 @@ class _Note:
             file.close()
 
 
-class ReplicaWarning(_Note):
+class ReadCacheWarning(_Note):
     """Says that a replica is nearly full, or outgrown."""
 
-    _prefix = _REPLICA
+    _prefix = _READ_CACHE
 
     def show(self, text: str) -> None:
         """Replace the warning."""
@@ -115,7 +115,7 @@ class GaveWayNote(_Note):
 
 def replica_warnings(data_dir: Path) -> list[str]:
     """Return the warnings of the live processes."""
-    return _notes(data_dir, _REPLICA)
+    return _notes(data_dir, _READ_CACHE)
 
 
 def with_live_checks(machine: Mapping[str, Any], nodes: Collection[str]) -> dict[str, Any]:

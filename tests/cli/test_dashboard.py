@@ -20,7 +20,7 @@ from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import Machine, PermanentError, Secret, after_commit, command, connect, query, task
-from dengine_sm.node._process_notes import ReplicaWarning
+from dengine_sm.node._process_notes import ReadCacheWarning
 
 MARKUP = "<img src=x onerror=alert(1)>"
 PIN = "pin-4711"
@@ -156,7 +156,7 @@ def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab, 
             shop.execute(Shop.join, "ann", PIN)
             tab.wait_for("No problems found.", "1 item")
             assert titles(tab) == []
-            (of_a_worker := ReplicaWarning(Path("my data"))).show("the replica is full")
+            (of_a_worker := ReadCacheWarning(Path("my data"))).show("the replica is full")
             tab.wait_for("large for a worker's memory", "the replica is full")
             of_a_worker.clear()
         assert status_at(address)["lost"] == "closed"

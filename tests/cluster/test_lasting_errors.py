@@ -88,7 +88,7 @@ async def test_a_running_node_outlasts_a_rotation(log, url, machine, tmp_path):
         return any("auth" in noted_cause(one.parent).lower() for one in tmp_path.rglob("LOCK"))
 
     async with connect_async(machine, url(), timeout_s=NEVER_S).serve() as service:
-        hosting = service._dispatcher().hosting
+        hosting = service._dispatcher().worker
         node = hosting.node
         log.set_password("another")
         try:

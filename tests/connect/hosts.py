@@ -8,7 +8,7 @@ from dengine_sm import ManualClock
 
 
 def hosting(connection):
-    return connection._opener.dispatcher().hosting
+    return connection._opener.dispatcher().worker
 
 
 def election(connection):

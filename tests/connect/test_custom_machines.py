@@ -315,7 +315,7 @@ def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opene
     fixed = opened(Fixed, where)
     until(lambda: "not stepped down" in hosting(workers[caller]).obstacle)  # it may be a script
     assert fixed.execute(b"add 1") == b"8"
-    until(lambda: hosting(workers[caller]).own.host)
+    until(lambda: hosting(workers[caller]).own.primary)
     assert workers[caller].execute(b"add 1") == b"9"
 
 

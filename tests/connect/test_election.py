@@ -11,7 +11,7 @@ from dengine_sm._connect.election.rules import (
     Candidate,
     Failed,
     Happened,
-    HostMet,
+    PrimaryMet,
     RetentionCompared,
     SuccessorAnnounced,
     decide,
@@ -65,57 +65,60 @@ C, H, A = Candidate, Happened, Action
 # fmt: off
 TABLE = {
     "equal code follows":
-        (C(RESTARTED), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD}),
+        (C(RESTARTED), UNREAD, PrimaryMet(OLD), A.FOLLOW, {"primary": OLD}),
     "equal code challenges once for serve()":
-        (C(RESTARTED), UNREAD, HostMet(OLD, must_deploy=True), A.CHALLENGE, {}),
+        (C(RESTARTED), UNREAD, PrimaryMet(OLD, must_deploy=True), A.CHALLENGE, {}),
     "but not if it cannot host":
-        (C(RESTARTED, may_host=False), UNREAD, HostMet(OLD, True), A.FOLLOW, {"host": OLD}),
+        (C(RESTARTED, may_run_node=False), UNREAD, PrimaryMet(OLD, True), A.FOLLOW,
+         {"primary": OLD}),
     "and not after its deploy, or three processes could displace each other for ever":
-        (C(RESTARTED.served()), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD}),
+        (C(RESTARTED.served()), UNREAD, PrimaryMet(OLD), A.FOLLOW, {"primary": OLD}),
     "a rollback follows once a worker with its code has given way":
-        (C(RESTARTED), UNREAD, HostMet(NEW, True, gave_way_ns=3), A.FOLLOW,
-         {"code": outdated(RESTARTED), "host": NEW, "is_superseded": True}),
+        (C(RESTARTED), UNREAD, PrimaryMet(NEW, True, gave_way_ns=3), A.FOLLOW,
+         {"code": outdated(RESTARTED), "primary": NEW, "is_superseded": True}),
     "edited code challenges":
-        (C(NEW), UNREAD, HostMet(OLD), A.CHALLENGE, {}),
+        (C(NEW), UNREAD, PrimaryMet(OLD), A.CHALLENGE, {}),
     "a later version challenges although it was loaded earlier":
-        (C(V2), UNREAD, HostMet(NEW), A.CHALLENGE, {}),
+        (C(V2), UNREAD, PrimaryMet(NEW), A.CHALLENGE, {}),
     "an old worker that restarts follows a later version":
-        (C(RESTARTED), UNREAD, HostMet(V2), A.FOLLOW, {"host": V2, "is_superseded": True}),
+        (C(RESTARTED), UNREAD, PrimaryMet(V2), A.FOLLOW, {"primary": V2, "is_superseded": True}),
     "a script that only reads follows":
-        (C(reading(NEW)), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD, "is_superseded": True}),
+        (C(reading(NEW)), UNREAD, PrimaryMet(OLD), A.FOLLOW,
+         {"primary": OLD, "is_superseded": True}),
     "a service challenges a script that only reads":
-        (C(OLD), UNREAD, HostMet(reading(NEW)), A.CHALLENGE, {}),
+        (C(OLD), UNREAD, PrimaryMet(reading(NEW)), A.CHALLENGE, {}),
     "a service follows a reader whose schema has taken effect":
-        (C(OLD), UNREAD, HostMet(DEPLOYED), A.FOLLOW, {"host": DEPLOYED}),
+        (C(OLD), UNREAD, PrimaryMet(DEPLOYED), A.FOLLOW, {"primary": DEPLOYED}),
     "older code challenges a host that gives way":
-        (C(OLD), UNREAD, HostMet(waiting(NEW)), A.CHALLENGE, {}),
+        (C(OLD), UNREAD, PrimaryMet(waiting(NEW)), A.CHALLENGE, {}),
     "code that has failed does not challenge again":
-        (C(NEW, failure=ERROR), UNREAD, HostMet(OLD), A.HOLD_CALLS, {}),
+        (C(NEW, failure=ERROR), UNREAD, PrimaryMet(OLD), A.HOLD_CALLS, {}),
     "a process that cannot host does not challenge":
-        (C(NEW, may_host=False), UNREAD, HostMet(OLD), A.HOLD_CALLS, {}),
+        (C(NEW, may_run_node=False), UNREAD, PrimaryMet(OLD), A.HOLD_CALLS, {}),
     "following a host clears a failure":
-        (C(OLD, failure=ERROR), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD, "failure": None}),
+        (C(OLD, failure=ERROR), UNREAD, PrimaryMet(OLD), A.FOLLOW,
+         {"primary": OLD, "failure": None}),
 
     "the first command of edited code claims the node":
-        (C(reading(NEW), host=OLD), UNREAD, H.COMMAND_CALLED, A.REJOIN,
-         {"code": NEW, "host": None}),
+        (C(reading(NEW), primary=OLD), UNREAD, H.COMMAND_CALLED, A.REJOIN,
+         {"code": NEW, "primary": None}),
     "the first command of equal code claims nothing":
-        (C(reading(OLD), host=OLD), UNREAD, H.COMMAND_CALLED, A.NOTHING, {"code": OLD}),
+        (C(reading(OLD), primary=OLD), UNREAD, H.COMMAND_CALLED, A.NOTHING, {"code": OLD}),
     "a later command claims nothing":
-        (C(OLD, host=NEW), UNREAD, H.COMMAND_CALLED, A.NOTHING, {}),
+        (C(OLD, primary=NEW), UNREAD, H.COMMAND_CALLED, A.NOTHING, {}),
     "a query of edited code claims nothing":
-        (C(reading(NEW), host=OLD), UNREAD, H.QUERY_FORWARDED, A.NOTHING, {}),
+        (C(reading(NEW), primary=OLD), UNREAD, H.QUERY_FORWARDED, A.NOTHING, {}),
     "a query of a later version claims the node":
-        (C(reading(V2), host=OLD), UNREAD, H.QUERY_FORWARDED, A.REJOIN,
-         {"code": V2, "host": None}),
+        (C(reading(V2), primary=OLD), UNREAD, H.QUERY_FORWARDED, A.REJOIN,
+         {"code": V2, "primary": None}),
     "a query that the host cannot answer claims the node":
-        (C(reading(NEW), host=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
-         {"code": NEW, "host": None}),
+        (C(reading(NEW), primary=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
+         {"code": NEW, "primary": None}),
     "a process that has lost a claim does not repeat it":
-        (C(OLD, host=NEW), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
+        (C(OLD, primary=NEW), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
     "code that awaits its deploy insists for a call":
-        (C(waiting(NEW), host=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
-         {"code": NEW, "host": None, "insists": True}),
+        (C(waiting(NEW), primary=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
+         {"code": NEW, "primary": None, "insists": True}),
     "the host has nobody to claim the node from":
         (C(reading(NEW)), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
 
@@ -135,7 +138,7 @@ TABLE = {
     "a reader defers to a successor with its own code":
         (C(reading(NEW)), UNREAD, SuccessorAnnounced(NEW), A.NOTHING, {"is_superseded": True}),
     "a lost host gets no more calls":
-        (C(OLD, host=OLD), UNREAD, H.HOST_LOST, A.NOTHING, {"host": None}),
+        (C(OLD, primary=OLD), UNREAD, H.PRIMARY_LOST, A.NOTHING, {"primary": None}),
     "a standby competes for a free node":
         (C(OLD), UNREAD, H.NODE_FREE, A.COMPETE, {}),
     "a superseded process defers":
@@ -196,7 +199,7 @@ TABLE = {
         (C(NEW), COMMANDED, H.LOSS_POSSIBLE, A.DEPLOY, {}),
 
     "a command stores the retention":
-        (C(NEW, host=NEW), UNREAD, SHORTER, A.STORE_RETENTION, SET),
+        (C(NEW, primary=NEW), UNREAD, SHORTER, A.STORE_RETENTION, SET),
     "a client's command stores the retention of the host":
         (C(reading(NEW)), UNREAD, attrs.evolve(SHORTER, is_deploying=True), A.STORE_RETENTION, SET),
     "a host that is alone lengthens the retention":
@@ -206,30 +209,30 @@ TABLE = {
     "a script beside other code stores no retention":
         (C(reading(NEW)), MIXED, LONGER, A.NOTHING, {}),
     "code that does not host stores no retention":
-        (C(OLD, host=NEW), UNREAD, SHORTER, A.NOTHING, {}),
+        (C(OLD, primary=NEW), UNREAD, SHORTER, A.NOTHING, {}),
     "a retention that is in effect counts as set":
         (C(reading(OLD)), UNREAD, EQUAL, A.NOTHING, SET),
     "a takeover brings no retention back":
         (C(OLD, has_set_retention=True), UNREAD, SHORTER, A.NOTHING, {}),
 
     "a client's command claims nothing":
-        (C(reading(NEW), is_client=True, host=OLD), UNREAD, H.COMMAND_CALLED, A.NOTHING, {}),
+        (C(reading(NEW), is_client=True, primary=OLD), UNREAD, H.COMMAND_CALLED, A.NOTHING, {}),
     "a client's unknown query claims nothing":
-        (C(reading(NEW), is_client=True, host=OLD), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
+        (C(reading(NEW), is_client=True, primary=OLD), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
     "a client's later version claims nothing":
-        (C(reading(V2), is_client=True, host=OLD), UNREAD, H.QUERY_FORWARDED, A.NOTHING, {}),
+        (C(reading(V2), is_client=True, primary=OLD), UNREAD, H.QUERY_FORWARDED, A.NOTHING, {}),
     "a client stores no retention":
-        (C(reading(OLD), is_client=True, host=OLD), UNREAD, LONGER, A.NOTHING, SET),
+        (C(reading(OLD), is_client=True, primary=OLD), UNREAD, LONGER, A.NOTHING, SET),
 
     "other code answers with a warning":
-        (C(OLD, host=NEW), UNREAD, H.HOST_ANSWERS, A.WARN, {"warned_of": NEW}),
+        (C(OLD, primary=NEW), UNREAD, H.PRIMARY_ANSWERS, A.WARN, {"warned_of": NEW}),
     "the same other code gets one warning":
-        (C(NEW, host=RESTARTED, warned_of=OLD), UNREAD, H.HOST_ANSWERS, A.NOTHING,
+        (C(NEW, primary=RESTARTED, warned_of=OLD), UNREAD, H.PRIMARY_ANSWERS, A.NOTHING,
          {"warned_of": RESTARTED}),
     "a change of the host's code gets another warning":
-        (C(OLD, host=V2, warned_of=NEW), UNREAD, H.HOST_ANSWERS, A.WARN, {"warned_of": V2}),
+        (C(OLD, primary=V2, warned_of=NEW), UNREAD, H.PRIMARY_ANSWERS, A.WARN, {"warned_of": V2}),
     "equal code answers without a warning":
-        (C(OLD, host=RESTARTED, warned_of=NEW), UNREAD, H.HOST_ANSWERS, A.NOTHING,
+        (C(OLD, primary=RESTARTED, warned_of=NEW), UNREAD, H.PRIMARY_ANSWERS, A.NOTHING,
          {"warned_of": None}),
 }
 # fmt: on
@@ -251,10 +254,10 @@ def test_two_processes_never_challenge_each_other():
     codes += [reading(one) for one in codes]
 
     def challenges(one, other):
-        return decide(Candidate(one), UNREAD, HostMet(other))[1] is Action.CHALLENGE
+        return decide(Candidate(one), UNREAD, PrimaryMet(other))[1] is Action.CHALLENGE
 
     assert [(a, b) for a in codes for b in codes if challenges(a, b) and challenges(b, a)] == []
 
 
 def test_a_rollback_challenges_a_host_that_has_begun_since_its_code_gave_way():
-    assert decide(C(RESTARTED), UNREAD, HostMet(NEW, True, gave_way_ns=1))[1] is A.CHALLENGE
+    assert decide(C(RESTARTED), UNREAD, PrimaryMet(NEW, True, gave_way_ns=1))[1] is A.CHALLENGE

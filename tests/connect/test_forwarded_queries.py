@@ -103,7 +103,7 @@ def test_further_queries_of_a_connection_skip_the_event_loop(host, tmp_path, on_
 
 
 def test_a_connections_thread_waits_for_a_synced_entry(host, tmp_path, on_the_loop, monkeypatch):
-    applier, is_held = core_of(host._dispatcher().hosting.node).manager, threading.Event()
+    applier, is_held = core_of(host._dispatcher().worker.node).manager, threading.Event()
     apply = applier.apply
 
     async def held(entries):
@@ -123,7 +123,7 @@ def test_a_connections_thread_waits_for_a_synced_entry(host, tmp_path, on_the_lo
 
 
 def test_an_idle_connection_gives_its_thread_up_and_takes_commands(host, tmp_path, monkeypatch):
-    client = CommandClient(str(host._dispatcher().hosting.directory.command_socket), 30)
+    client = CommandClient(str(host._dispatcher().worker.directory.command_socket), 30)
     query = SITE.show.to_bytes(("len(self.users)",), {})
     with closing(client):
         for idle_s in 0.01, 60:
@@ -239,10 +239,10 @@ def test_the_host_of_a_release_takes_no_query_for_a_command(tmp_path, shared, co
         connect(shared, tmp_path / "data", local_queries=False) as worker,
     ):
         index = worker.status()["commit_index"]
-        client = CommandClient(str(worker._dispatcher().hosting.directory.command_socket), 30)
+        client = CommandClient(str(worker._dispatcher().worker.directory.command_socket), 30)
         with pytest.raises(ProposalOutcomeUnknown):
             client.send(shared.do.to_bytes(("self.users[1] = User('ann')",), {}), is_query=True)
 
         assert [show(worker, "len(self.users)") for _ in range(3)] == ["0"] * 3
-        assert not worker._dispatcher().hosting.own.has_other_code
+        assert not worker._dispatcher().worker.own.has_other_code
         assert worker.status()["commit_index"] == index

@@ -30,7 +30,7 @@ def test_a_host_makes_new_sockets_within_a_second_of_their_deletion(tmp_path):
 
 def test_a_standby_takes_over_without_a_pause(tmp_path):
     with connect(SITE, tmp_path) as host, connect(SITE, tmp_path) as standby:
-        until(lambda: hosting(standby).own.host)  # until then, it polls the lock
+        until(lambda: hosting(standby).own.primary)  # until then, it polls the lock
         assert step(standby, 3600) == math.inf
 
         host.close()
@@ -47,7 +47,7 @@ def test_older_code_gives_newer_code_a_head_start_that_ends(tmp_path):
     with connect(newer, tmp_path) as host:
         host.execute(newer.do, "pass")
         with standby:
-            until(lambda: hosting(standby).own.host)
+            until(lambda: hosting(standby).own.primary)
             step(standby)
 
             host.close()

@@ -55,7 +55,7 @@ def test_it_ends_a_call_whose_outcome_is_known_unless_an_attempt_was_lost(tmp_pa
             (worker, REFUSAL, True),
             (worker, ProposalOutcomeUnknown("lost"), False),
         ):
-            fail_appends(host._dispatcher().hosting.node, patch, first, REFUSAL)
+            fail_appends(host._dispatcher().worker.node, patch, first, REFUSAL)
             with pytest.raises(ClientError, match="the cause") as caught:
                 caller.execute(call)
 
@@ -65,7 +65,7 @@ def test_it_ends_a_call_whose_outcome_is_known_unless_an_attempt_was_lost(tmp_pa
 @pytest.mark.slow
 def test_a_command_that_is_too_large_is_refused_at_once(url):
     with connect(Sum, url, timeout_s=NEVER_S) as host:
-        limit = core_of(host._dispatcher().hosting.node).log.max_append_bytes
+        limit = core_of(host._dispatcher().worker.node).log.max_append_bytes
         with pytest.raises(ClientError, match=f"takes {limit}") as caught:
             host.execute(bytes(limit + 1))
 
@@ -120,10 +120,10 @@ class Echo(SimpleStateMachine):
     def load(self, path): pass
 
 with connect(Echo, sys.argv[1], host=not sys.argv[2:], timeout_s=3) as echo:
-    if node := echo._dispatcher().hosting.node:
+    if node := echo._dispatcher().worker.node:
         (refusal := CommitLogError("the cause")).is_lasting = True
         core_of(node).proposer.refuse(refusal)
-        print(echo._dispatcher().hosting.directory.socket, flush=True)
+        print(echo._dispatcher().worker.directory.socket, flush=True)
         sys.stdin.read()
     else:
         for one in echo, connect(Echo, f"unix:{sys.argv[2]}", timeout_s=3):

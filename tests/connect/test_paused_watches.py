@@ -18,7 +18,7 @@ from dengine_sm._connect.calls import router
 from dengine_sm._connect.custom.dispatcher import CustomDispatcher
 from dengine_sm._connect.custom_connection import _Watch
 from dengine_sm._connect.primary.node_runner import NodeRunner
-from dengine_sm.application._hosted.connect.primary_link import HostLink
+from dengine_sm.application._hosted.connect.primary_link import PrimaryLink
 from dengine_sm.config import LogSection, NodeSection, ServerSection
 
 # ruff: noqa: F811 - the fixture
@@ -105,7 +105,7 @@ async def test_a_watch_outlasts_an_outage_of_the_log(
 async def test_a_watch_of_a_machine_outlasts_a_slow_and_then_failing_failover(
     opened, url, monkeypatch, way
 ):
-    def refresh(*args, refresh=HostLink.refresh):
+    def refresh(*args, refresh=PrimaryLink.refresh):
         try:
             refresh(*args)
         except ClientError as exc:
@@ -126,7 +126,7 @@ async def test_a_watch_of_a_machine_outlasts_a_slow_and_then_failing_failover(
         with suppress(ClientError):
             standby._opener.begin_serving(standby)()
         change = await next_change(standby, Shop.read)
-        monkeypatch.setattr(HostLink, "refresh", refresh)
+        monkeypatch.setattr(PrimaryLink, "refresh", refresh)
         monkeypatch.setattr(router.Router, "is_outage", staticmethod(is_outage))
         monkeypatch.setattr(NodeRunner, "_start_node", fail)
     with closing(standby._opener):  # or a failure leaves a thread waiting

@@ -74,8 +74,8 @@ def replicas(monkeypatch, backend):
     """Has an item for each replica that was loaded."""
     if backend not in BACKENDS or (backend, sys.platform) == ("lmdb", "darwin"):
         pytest.skip(f"{backend} has no shared readers here")
-    loaded, load = [], replica.Replica._load
-    monkeypatch.setattr(replica.Replica, "_load", lambda one: loaded.append(1) or load(one))
+    loaded, load = [], replica.ReadCache._load
+    monkeypatch.setattr(replica.ReadCache, "_load", lambda one: loaded.append(1) or load(one))
     monkeypatch.setattr("dengine_sm.storage._seal_and_scrub._SEALED_BYTES", 0)
     monkeypatch.setattr(readonly_rows, "_LOOK_S", 0.01)
     return loaded
@@ -146,7 +146,7 @@ def test_follows_restarts_a_new_state_a_deploy_and_a_restore(data, tmp_path, rep
             service.execute(SITE.do, ADD)
             assert (count(reader), newer.query(edited.show, found)) == (1002, "[1001]")
             dispatcher = service._dispatcher()
-            dispatcher.run(dispatcher.hosting.node.defragment())
+            dispatcher.run(dispatcher.worker.node.defragment())
             service.execute(SITE.do, ADD)
             assert count(reader) == 1003
         with connect(edited, data) as service:

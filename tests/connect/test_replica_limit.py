@@ -55,7 +55,7 @@ def short_record_of_the_service(monkeypatch):
 
 @pytest.fixture(params=["directory", "url"])
 def where(request, tmp_path, monkeypatch):
-    monkeypatch.setattr(local_reads, "REPLICA_BYTES", 100_000)
+    monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 100_000)
     if request.param == "directory":
         return tmp_path
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path))
@@ -136,7 +136,7 @@ def test_idempotency_keys_take_no_room_in_a_replica(where, source, caplog):
             host.once(f"put {number}").execute(Pages.put, number, number)
         if source == "snapshot":
             dispatcher = host._dispatcher()
-            dispatcher.run(dispatcher.hosting.node.take_snapshot())
+            dispatcher.run(dispatcher.worker.node.take_snapshot())
 
         assert is_local(worker) and worker.query(Pages.sizes) == [*range(10)]
         assert worker._local().run(lambda state: state.store.size_bytes) < 20_000
@@ -159,7 +159,7 @@ def test_the_warning_of_a_dead_process_is_removed(tmp_path):
 def test_a_snapshot_that_is_too_large_is_not_loaded(tmp_path, monkeypatch):
     written = []
     monkeypatch.setattr(replica._LimitedEngine, "write", lambda _, rows: written.extend(rows))
-    monkeypatch.setattr(local_reads, "REPLICA_BYTES", 100_000)
+    monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 100_000)
     with connect(Pages, tmp_path) as host:
         host.once("key").execute(Pages.put, 1, 200_000)
         cli("snapshot", "--target", tmp_path)
@@ -175,7 +175,7 @@ def test_a_replica_that_is_too_large_from_the_start_frees_its_rows(tmp_path, mon
     monkeypatch.setattr(
         replica, "_LimitedEngine", lambda *a: engines.append(create(*a)) or engines[-1]
     )
-    monkeypatch.setattr(local_reads, "REPLICA_BYTES", 100_000)
+    monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 100_000)
     with connect(Pages, tmp_path) as host:
         host.execute(Pages.put, 1, 200_000)
 

@@ -11,7 +11,7 @@ from support.polling import until
 from support.variants import usually
 
 from dengine_sm import Machine, command, connect
-from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.election.worker import WorkerState
 
 
 class Shop(Machine, strict=True, needs_serve=True):
@@ -50,11 +50,11 @@ class Service(ExitStack):
 
 @pytest.fixture
 def service(request, tmp_path, monkeypatch):
-    def counted(hosting, note_lock=Hosting.note_lock):
+    def counted(hosting, note_lock=WorkerState.note_lock):
         service.starts.append(hosting)
         note_lock(hosting)
 
-    monkeypatch.setattr(Hosting, "note_lock", counted)
+    monkeypatch.setattr(WorkerState, "note_lock", counted)
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
     with (
         location(getattr(request, "param", "directory"), tmp_path) as where,
@@ -103,7 +103,7 @@ def test_a_worker_deploys_unless_a_live_one_has_done_the_same(service, since):
     elif since == "its end":
         live.pop().close()
     # Otherwise one that still tries the lock could get it first.
-    until(lambda: all(hosting(one).node or hosting(one).own.host for one in live))
+    until(lambda: all(hosting(one).node or hosting(one).own.primary for one in live))
 
     [second] = service.start(Shop, **({"run_tasks": False} if since == "other settings" else {}))
 

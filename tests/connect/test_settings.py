@@ -66,7 +66,7 @@ def read(connection, code):
 
 
 def hosting(connection):
-    return connection._opener.dispatcher().hosting
+    return connection._opener.dispatcher().worker
 
 
 def state_of(connection):
@@ -115,7 +115,7 @@ def test_an_old_standby_that_takes_over_leaves_what_a_new_worker_declares(tmp_pa
         whose(old)
         with connect(code, tmp_path, history=MONTH) as new, connect(code, tmp_path) as idle:
             whose(new)
-            until(lambda: hosting(idle).own.host)
+            until(lambda: hosting(idle).own.primary)
             new.close()
 
             assert (whose(old), schedule_of(old)) == ("old", "0 0 1 * *")
@@ -203,7 +203,7 @@ def test_a_client_neither_hosts_nor_holds_up_a_deploy(tmp_path):
         old.close()
 
         with connect((code := jobs(OFTEN, "new")).Jobs, tmp_path):
-            until(lambda: hosting(client).own.host)
+            until(lambda: hosting(client).own.primary)
             assert whose(client) == "new"
             wait_for_runs(code)
 

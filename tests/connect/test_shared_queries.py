@@ -28,7 +28,7 @@ from dengine_sm import (
 from dengine_sm._admin.purge import purge
 from dengine_sm._connect.calls import command_socket
 from dengine_sm.application._hosted.connect import feed, local_reads, log_follower
-from dengine_sm.application._hosted.connect.primary_link import HostLink
+from dengine_sm.application._hosted.connect.primary_link import PrimaryLink
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.shared import SharedLog
@@ -97,12 +97,12 @@ def is_local(notes):
 
 
 def hosting_of(notes):
-    return notes._dispatcher().hosting
+    return notes._dispatcher().worker
 
 
 def on_node(notes, work):
     dispatcher = notes._dispatcher()
-    return dispatcher.run(work(dispatcher.hosting.node))
+    return dispatcher.run(work(dispatcher.worker.node))
 
 
 def count_calls(monkeypatch, owner, name):
@@ -132,7 +132,7 @@ def test_every_worker_runs_its_queries_and_sees_the_commands_of_another_host(clu
 
 
 def test_a_replica_follows_without_loading_again_unless_it_falls_behind(cluster, monkeypatch):
-    loads = count_calls(monkeypatch, HostLink, "rows")
+    loads = count_calls(monkeypatch, PrimaryLink, "rows")
     monkeypatch.setattr(feed, "_KEPT_BYTES", 20_000)
     monkeypatch.setattr(feed, "_PART_BYTES", 3000)
     host, worker = cluster("a"), cluster("a")
@@ -145,7 +145,7 @@ def test_a_replica_follows_without_loading_again_unless_it_falls_behind(cluster,
 
 
 def test_a_large_state_stays_in_the_host_unless_local_queries_are_forced(cluster, monkeypatch):
-    monkeypatch.setattr(local_reads, "REPLICA_BYTES", 5000)
+    monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 5000)
     cluster("a").execute(Notes.add, "x" * 10_000)
     assert not is_local(cluster("a"))
     assert is_local(cluster("a", local_queries=True))
@@ -154,7 +154,9 @@ def test_a_large_state_stays_in_the_host_unless_local_queries_are_forced(cluster
 def test_a_host_without_a_feed_answers_the_queries_and_watches(cluster, monkeypatch):
     host = cluster("a", local_queries=False)
     missing = str(cluster.root / "missing")  # 0.3.0 has no such socket
-    monkeypatch.setattr(HostLink, "_new_client", lambda _: command_socket.CommandClient(missing, 1))
+    monkeypatch.setattr(
+        PrimaryLink, "_new_client", lambda _: command_socket.CommandClient(missing, 1)
+    )
     worker = cluster("a")
     watch = worker.watch(Notes.count)
     assert (next(watch), is_local(worker)) == (0, False)

@@ -13,7 +13,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node._commands.session_request import opening_for
+from dengine_sm.node._commands.session_request import request_for
 from dengine_sm.node._commands.session_table import SessionTable
 from dengine_sm.node._internal import core_of
 
@@ -76,7 +76,7 @@ async def test_a_late_command_reaches_only_a_version_that_takes_it(
     async with node_of(cls, tmp_path) as node:
         await send(node, session_id, 2, b"late")
         assert caplog.text.count("runs commands that were sent for 'notes/1'") == warnings
-        opened = await core_of(node).propose_envelope(opening_for(["notes/1"]))
+        opened = await core_of(node).propose_envelope(request_for(["notes/1"]))
 
         assert await node.query_bytes(b"") == (b"early late" if runs else b"early")
         assert (opened.succeeded, len(caplog.records)) == (runs, warnings)

@@ -50,7 +50,7 @@ class CommandQueue:
     """Any thread may add and abandon calls; `run` sends them, one batch at a time."""
 
     def __init__(self, sender: Sender) -> None:
-        self.sender, self._hosting, self._timeout_s = sender, sender.hosting, sender.timeout_s
+        self.sender, self._worker, self._timeout_s = sender, sender.worker, sender.timeout_s
         self._lock = threading.RLock()
         """Guards the waiting calls. It is reentrant, because a signal handler may make a call."""
         self._arrived: asyncio.Future[None]
@@ -195,7 +195,7 @@ class CommandQueue:
         """Queue calls again after a pause, which ends early if there is a new primary worker."""
         left_s = min(call.began_s for call in calls) + self._timeout_s - time.monotonic()
         pause_s = min(left_s, _pause_s(max(call.failures for call in calls)))
-        await sleep(pause_s, self._hosting.changed if self._hosting else None)
+        await sleep(pause_s, self._worker.changed if self._worker else None)
         with self._lock:
             self._append([call for call in calls if not call.is_abandoned])
             del self._pausing[cast("asyncio.Task[None]", asyncio.current_task())]

@@ -38,8 +38,8 @@ class Dispatcher(LoopThread):
 
     def __init__(self, router: Router, local: LocalReader | None) -> None:
         super().__init__("the connection was closed")
-        self.router, self.hosting, self.local = router, router.hosting, local
-        self._directory = self.hosting.directory if self.hosting else None
+        self.router, self.worker, self.local = router, router.worker, local
+        self._directory = self.worker.directory if self.worker else None
         self._queue, self._limit_s = router.queue, limit_of(router.timeout_s)
         self._deadlines = Deadlines(self._limit_s)
         # The primary worker answers sooner on a connection that carries only queries.
@@ -55,7 +55,7 @@ class Dispatcher(LoopThread):
 
     def execute(self, call: Call) -> ApplyResult:
         """Commit a command at most once, and block until it has a result."""
-        primary = self.hosting.own.host if self.hosting else None
+        primary = self.worker.own.primary if self.worker else None
         outcome = None
         # A command that has no others to share a batch with goes from this thread to the socket.
         is_alone = primary and self._queue.is_idle and self._queue.sender.may_send_directly(primary)
@@ -150,10 +150,10 @@ class Dispatcher(LoopThread):
 
     def note_interrupt(self) -> None:
         """Let a close give up the start that a caller has stopped waiting for."""
-        hosting = self.hosting
+        worker = self.worker
         # The first attempt imports and tries the machine before the node starts.
-        if hosting is not None and (hosting.own.is_starting or not hosting.has_looked.is_set()):
-            hosting.is_start_interrupted = True
+        if worker is not None and (worker.own.is_starting or not worker.has_looked.is_set()):
+            worker.is_start_interrupted = True
 
     # Closing
 
@@ -184,9 +184,9 @@ class Dispatcher(LoopThread):
 
     def _patience_s(self) -> float | None:
         """After Ctrl-C, leave a start to end in the background: nothing can interrupt a `load`."""
-        if (hosting := self.hosting) is None or hosting.node or hosting.other_host:
+        if (worker := self.worker) is None or worker.node or worker.other_primary:
             return None
-        return _INTERRUPTED_S if hosting.is_start_interrupted else None
+        return _INTERRUPTED_S if worker.is_start_interrupted else None
 
     def _finish_direct_calls(self) -> None:
         _wait_while(self._has_direct_calls, FINISH_S)

@@ -32,7 +32,7 @@ class Router:
     """The background half of an open connection; a subclass adds the queries of its machine."""
 
     def __init__(self, sender: Sender) -> None:
-        self.client, self.election, self.hosting = sender.client, sender.election, sender.hosting
+        self.client, self.election, self.worker = sender.client, sender.election, sender.worker
         self.timeout_s, self.queue = sender.timeout_s, CommandQueue(sender)
         self._reads = 0
         """The number of calls that are in `retry`."""
@@ -83,7 +83,7 @@ class Router:
         """Return when there is a node; a worker's start may take longer than the timeout."""
 
         async def ask(node: Node | None) -> None:
-            if self.hosting is None:
+            if self.worker is None:
                 await self.client.status()
 
         while True:
@@ -91,21 +91,21 @@ class Router:
                 return await self.retry(ask)
             except ClientError as exc:
                 is_final = self._is_closing or exc.is_lasting or exc.code not in TEMPORARY
-                if is_final or not (self.hosting and self.hosting.is_starting):
+                if is_final or not (self.worker and self.worker.is_starting):
                     raise
 
     async def probe(self, ask: Callable[[], Awaitable[T]], timeout_s: float) -> T:
         """Ask the node for a scrape or a health check, which cannot wait as long as a call."""
         try:
             async with asyncio.timeout(timeout_s):
-                if self.hosting and self.hosting.other_host and not self.hosting.own.host:
+                if self.worker and self.worker.other_primary and not self.worker.own.primary:
                     with suppress(ClientError):  # the host serves while this process checks
                         return await ask()
                 return await self.retry(lambda _: ask())
         except TimeoutError:
-            error, hosting = too_late(timeout_s, False), self.hosting
-            if hosting and not (hosting.node or hosting.other_host):
-                error.args = (f"{error}: {hosting.obstacle}",)
+            error, worker = too_late(timeout_s, False), self.worker
+            if worker and not (worker.node or worker.other_primary):
+                error.args = (f"{error}: {worker.obstacle}",)
             raise error from None
 
     async def retry(
@@ -131,7 +131,7 @@ class Router:
                     if backoff.left_s() <= 0:
                         text = f"no result within {self.timeout_s:g} s: {exc}"
                         raise failure(text, exc.code) from exc
-                changed = self.hosting.changed if self.hosting else None
+                changed = self.worker.changed if self.worker else None
                 await backoff.pause(backoff.left_s(), changed)
             raise closed()
         finally:

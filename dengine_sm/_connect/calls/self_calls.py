@@ -8,7 +8,7 @@ from dengine_sm._simple.thread import current
 from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.election.worker import Hosting
+    from dengine_sm._connect.election.worker import WorkerState
     from dengine_sm._connect.target import Directory
 
 
@@ -16,21 +16,21 @@ class SelfCallError(ClientError, RuntimeError):
     """A machine has called its own node. Programs may catch it as they would catch a timeout."""
 
 
-def own_host(directory: Directory | None) -> Hosting | None:
+def own_worker(directory: Directory | None) -> WorkerState | None:
     """Return the host of a directory, if the caller is the thread of one of its machines.
 
     That includes the machines of trials: a `load` that passes there must also work at a start.
     """
-    hosting: Hosting | None = current.owner
-    if hosting is None or directory is None:
+    worker: WorkerState | None = current.owner
+    if worker is None or directory is None:
         return None
-    return hosting if hosting.directory.path.resolve() == directory.path.resolve() else None
+    return worker if worker.directory.path.resolve() == directory.path.resolve() else None
 
 
-def self_call(call: str, hosting: Hosting) -> SelfCallError:
+def self_call(call: str, worker: WorkerState) -> SelfCallError:
     """Return the error for such a call."""
     return SelfCallError(
-        f"{call}: {hosting.machine.cls.__name__} cannot call its own node from the machine's "
+        f"{call}: {worker.machine.cls.__name__} cannot call its own node from the machine's "
         "thread, because it would wait for itself. Use the attributes and methods of self, or make "
         "the call outside the machine",
         code="FAILED_PRECONDITION",

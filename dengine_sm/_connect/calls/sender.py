@@ -37,9 +37,9 @@ class Sender(ABC):
 
     def __init__(self, client: Client, election: ElectionLoop | None) -> None:
         self.client, self.election = client, election
-        self.hosting = hosting = election.hosting if election else None
+        self.worker = worker = election.worker if election else None
         self.timeout_s = client.servers.timeout_s
-        self.socket_path = "" if hosting is None else str(hosting.directory.command_socket)
+        self.socket_path = "" if worker is None else str(worker.directory.command_socket)
         self._socket = CommandClient(self.socket_path, self.timeout_s)
 
     def route(self, calls: Sequence[Call]) -> Node | None:
@@ -50,8 +50,8 @@ class Sender(ABC):
         """
         if (election := self.election) is None:
             return None
-        if not (election.hosting.membership.has_commanded or all(one.is_task for one in calls)):
-            election.hosting.note_command()
+        if not (election.worker.membership.has_commanded or all(one.is_task for one in calls)):
+            election.worker.note_command()
         return election.find_node(not (calls and calls[0].may_have_run))
 
     @abstractmethod
@@ -66,7 +66,7 @@ class Sender(ABC):
         """Make one attempt to commit commands, in the place that `route` has returned."""
         if node is not None:
             return await self.commit_here(node, commands)
-        if self.hosting is not None:
+        if self.worker is not None:
             batch = self._socket, self.socket_prefix, commands
             if (outcomes := await asyncio.to_thread(send_batch, *batch)) is not None:
                 return outcomes

@@ -52,7 +52,7 @@ class CustomDispatcher(Dispatcher):
             query, may_be_stale, queue.SimpleQueue
         )
         if isinstance(route, CommandClient):
-            outcome = self._ask_host(route, query, may_be_stale)
+            outcome = self._ask_primary(route, query, may_be_stale)
         elif route is not None:
             try:
                 outcome = route.get(timeout=self._limit_s)
@@ -71,7 +71,9 @@ class CustomDispatcher(Dispatcher):
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
         route = self._begin(query, may_be_stale, asyncio.get_running_loop().create_future)
         if isinstance(route, CommandClient):
-            outcome = await self._threads.run(partial(self._ask_host, route, query, may_be_stale))
+            outcome = await self._threads.run(
+                partial(self._ask_primary, route, query, may_be_stale)
+            )
         elif route is not None:
             try:
                 if (outcome := await self._deadlines.wait(route)) is None:
@@ -98,9 +100,9 @@ class CustomDispatcher(Dispatcher):
 
         Returns:
             A waiter if this process's node has begun the query, which the caller removes from
-            `_asking`; a socket for `_ask_host`; or None, which leaves the query to the router.
+            `_asking`; a socket for `_ask_primary`; or None, which leaves the query to the router.
         """
-        if node := self.hosting and self.hosting.node:
+        if node := self.worker and self.worker.node:
             waiter = new_waiter()
             reply = waiter.put if isinstance(waiter, queue.SimpleQueue) else partial(_tell, waiter)
             try:
@@ -112,21 +114,23 @@ class CustomDispatcher(Dispatcher):
                 raise
             return waiter
         # The router sends the first query to each host, because the election has a say in that.
-        host = self.hosting and self.hosting.own.host
-        return self.query_sockets.take() if host and host is self.router.asked_host else None
+        primary = self.worker and self.worker.own.primary
+        return (
+            self.query_sockets.take() if primary and primary is self.router.asked_primary else None
+        )
 
-    def _ask_host(
+    def _ask_primary(
         self, socket: CommandClient, query: bytes, may_be_stale: bool
     ) -> bytes | QueryError | None:
-        assert self.hosting is not None
-        host = self.router.asked_host
+        assert self.worker is not None
+        primary = self.router.asked_primary
         try:
             result = socket.send(query, is_query=True, may_be_stale=may_be_stale)
         except ProposalOutcomeUnknown:
             return None
         finally:
             self.query_sockets.put_back(socket)
-        if result is None or self.hosting.own.host is not host:  # a successor may be older
+        if result is None or self.worker.own.primary is not primary:  # a successor may be older
             return None
         return (
             (result.value or b"")

@@ -30,7 +30,7 @@ from dengine_sm.plugins import Backend, find, installed_spelling, structure_opti
 
 if TYPE_CHECKING:
     from dengine_sm._connect.calls.dispatcher import Dispatcher
-    from dengine_sm._connect.election.worker import Hosting
+    from dengine_sm._connect.election.worker import WorkerState
     from dengine_sm.client import Client
 
 _UNSET = StateMachineSection()
@@ -38,7 +38,7 @@ _UNSET = StateMachineSection()
 
 @attrs.frozen
 class CustomMachine:
-    """A custom state machine. It is both `Hosted` and its own `HostPart`."""
+    """A custom state machine. It is both `Connectable` and its own `PrimaryPart`."""
 
     cls: type[Any]
     section: StateMachineSection
@@ -70,7 +70,7 @@ class CustomMachine:
         """Return nothing, because the node answers all queries."""
 
     def dispatcher(
-        self, settings: Settings, client: Client, hosting: Hosting | None, local: object
+        self, settings: Settings, client: Client, worker: WorkerState | None, local: object
     ) -> Dispatcher:
         """Start the background thread of a connection."""
         from dengine_sm._connect.custom.dispatcher import CustomDispatcher
@@ -79,11 +79,11 @@ class CustomMachine:
         from dengine_sm._connect.election.loop import ElectionLoop
 
         election = None
-        if hosting is not None:
-            election = ElectionLoop(hosting, self, settings.service_context(hosting.directory))
+        if worker is not None:
+            election = ElectionLoop(worker, self, settings.service_context(worker.directory))
         router = CustomRouter(CustomSender(client, election, self.format, self.same_commands_as))
         # A directory has no barrier to save, and the next of several servers may lag.
-        is_shared = hosting is not None and not hosting.directory.has_own_log
+        is_shared = worker is not None and not worker.directory.has_own_log
         return CustomDispatcher(router, settings.max_staleness_s if is_shared else 0.0)
 
     def builder(self, directory: Directory) -> NodeBuilder:

@@ -22,17 +22,17 @@ class CustomRouter(Router):
     def __init__(self, sender: CustomSender) -> None:
         super().__init__(sender)
         self._sender = sender
-        self.asked_host: CodeFingerprint | None = None
+        self.asked_primary: CodeFingerprint | None = None
         """The other process to which the election has last let a query go."""
-        self._accepting_host: CodeFingerprint | None = None
+        self._accepting_primary: CodeFingerprint | None = None
         """The process with another version that has last given a status call a session."""
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status; not ready if the node takes no command of this version."""
         status = await super().status()
-        host = self.hosting.own.host if self.hosting else None
-        is_other = host is not None and host.modules.get(FORMAT) != self._sender.format
-        if status["ready"] and is_other and host != self._accepting_host:
+        primary = self.worker.own.primary if self.worker else None
+        is_other = primary is not None and primary.modules.get(FORMAT) != self._sender.format
+        if status["ready"] and is_other and primary != self._accepting_primary:
             try:
                 try:
                     await self.queue.open_sessions(self._sender.route(()), 1)
@@ -40,7 +40,7 @@ class CustomRouter(Router):
                     await self.queue.open_sessions(self._sender.route(()), 1)
             except DEngineError as exc:
                 return status | {"ready": False, "problem": str(exc)}
-            self._accepting_host = host
+            self._accepting_primary = primary
         return status
 
     async def query(self, query: bytes, spent_s: float, may_be_stale: bool) -> bytes:
@@ -49,10 +49,10 @@ class CustomRouter(Router):
 
         async def ask(node: Node | None) -> bytes:
             if node is None:
-                if self.hosting is not None:
-                    self.hosting.report_call(Happened.QUERY_FORWARDED)
-                    self.hosting.report(Happened.HOST_ANSWERS)
-                    self.asked_host = self.hosting.own.host
+                if self.worker is not None:
+                    self.worker.report_call(Happened.QUERY_FORWARDED)
+                    self.worker.report(Happened.PRIMARY_ANSWERS)
+                    self.asked_primary = self.worker.own.primary
                 return await self.client.query_bytes(query, consistency=consistency)
             try:
                 return await node.query_bytes(query, consistency=consistency)

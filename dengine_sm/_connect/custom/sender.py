@@ -17,7 +17,7 @@ from dengine_sm.client._client import send_envelope
 from dengine_sm.contract import ApplyResult
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
-from dengine_sm.node._commands.session_request import opening_for, refusing_format
+from dengine_sm.node._commands.session_request import refusing_format, request_for
 from dengine_sm.node._commands.session_table import Refusal
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._session import IS_CUSTOM
@@ -42,26 +42,30 @@ class CustomSender(Sender):
     ) -> None:
         super().__init__(client, election)
         self.format, self._same_commands_as = format, same_commands_as
-        self._session_request = opening_for([format, *same_commands_as])
-        self.uses_sessions_here = not (self.hosting and self.hosting.directory.has_own_log)
+        self._session_request = request_for([format, *same_commands_as])
+        self.uses_sessions_here = not (self.worker and self.worker.directory.has_own_log)
 
     def route(self, calls: Sequence[Call]) -> Node | None:
         """Find the node as a `Sender` does, unless it could misread this version's commands."""
         node = super().route(calls)
-        if self.hosting and (host := self.hosting.own.host) and not self.may_send_directly(host):
-            raise not_deployed(self.format, host.modules[FORMAT])
+        if (
+            self.worker
+            and (primary := self.worker.own.primary)
+            and not self.may_send_directly(primary)
+        ):
+            raise not_deployed(self.format, primary.modules[FORMAT])
         return node
 
     def may_send_directly(self, primary: CodeFingerprint) -> bool:
         """Tell whether a primary worker knows this version's commands."""
         # Only a client follows an older version; any other process takes over.
-        is_older = self.hosting is not None and primary.version < self.hosting.own.code.version
+        is_older = self.worker is not None and primary.version < self.worker.own.code.version
         return not is_older or primary.modules[FORMAT] in self._same_commands_as
 
     async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
         """Ask for sessions in the name of this version, which a strict node may refuse."""
         # `commit_here`, also that of 0.6.0, needs an envelope without a command in the batch.
-        question = [IS_CUSTOM] if self.hosting else []
+        question = [IS_CUSTOM] if self.worker else []
         outcomes = (await self.send(node, question + [self._session_request] * count))[-count:]
         return [
             other_version(self.format, refusing_format(one)) if isinstance(one, Refusal) else one

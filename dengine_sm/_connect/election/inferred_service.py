@@ -53,7 +53,7 @@ class Process:
     """Whether it has been the only service; only the process itself knows that."""
 
 
-class Standing(IntEnum):
+class ServiceRank(IntEnum):
     """How close a process is to being the service; the highest one should host the node."""
 
     READER = 0
@@ -87,14 +87,14 @@ class Service:
         """Tell whether a process has the deployed code."""
         return bool(self.code) and not differences(process.code, self.code)
 
-    def standing_of(self, process: Process) -> Standing:
+    def rank_of(self, process: Process) -> ServiceRank:
         """Return what a process is by this record."""
         if process.has_commanded or self.has_code_of(process):
-            return Standing.SERVICE
+            return ServiceRank.SERVICE
         # Without a program, as in the data of 0.4.0, any process may be the service.
         has_served = process.has_served and bool(process.programs)
         may_follow = not self.is_declared and (has_served or not self.programs)
-        return Standing.SUCCESSOR if may_follow or self.lists(process) else Standing.READER
+        return ServiceRank.SUCCESSOR if may_follow or self.lists(process) else ServiceRank.READER
 
     def lists(self, process: Process) -> bool:
         """Tell whether the program of a process is recorded."""

@@ -33,9 +33,15 @@ from dengine_sm._base.signatures import attribute
 from dengine_sm._connect.election.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.election.inferred_service import warn_of_replacing
 from dengine_sm._connect.election.peers import receive, send
-from dengine_sm._connect.election.rules import Action, Failed, Happened, HostMet, SuccessorAnnounced
-from dengine_sm._connect.election.worker import Hosting
-from dengine_sm._connect.primary.machine_part import HostPart
+from dengine_sm._connect.election.rules import (
+    Action,
+    Failed,
+    Happened,
+    PrimaryMet,
+    SuccessorAnnounced,
+)
+from dengine_sm._connect.election.worker import WorkerState
+from dengine_sm._connect.primary.machine_part import PrimaryPart
 from dengine_sm._connect.primary.node_runner import NodeRunner
 from dengine_sm._connect.primary.processes import LiveProcesses
 from dengine_sm._connect.primary.start_failures import StartFailures
@@ -71,21 +77,21 @@ class ElectionLoop:
     """Carries out the election's decisions for one process, in its background thread."""
 
     def __init__(
-        self, hosting: Hosting, part: HostPart, decimal_context: decimal.Context | None = None
+        self, worker: WorkerState, part: PrimaryPart, decimal_context: decimal.Context | None = None
     ) -> None:
-        self.hosting, self._part, self._decimal_context = hosting, part, decimal_context
-        self.failures, self._processes = StartFailures(hosting), LiveProcesses(hosting)
-        self._runner = NodeRunner(hosting, part, self._processes)
+        self.worker, self._part, self._decimal_context = worker, part, decimal_context
+        self.failures, self._processes = StartFailures(worker), LiveProcesses(worker)
+        self._runner = NodeRunner(worker, part, self._processes)
         self._is_outdated = False
         """Whether the last host had a higher version, which its start has deployed."""
-        self._is_undeployed = hosting.directory.is_served
+        self._is_undeployed = worker.directory.is_served
         """Whether this process has called `serve()`, and has yet to start or to follow a node."""
         self._challenged_ns = 0
         """After a challenge, only a worker that gives way after this time holds it back."""
         self._is_closing = False
         self._must_save = False
         """Whether this process has left its last snapshot to workers, and none has taken over."""
-        self._defers_until_ms = hosting.clock.boot_ms() + _HANDOVER_MS
+        self._defers_until_ms = worker.clock.boot_ms() + _HANDOVER_MS
         """Until then, or until it meets a host, it lets certain workers host first."""
         self._attempt: asyncio.Task[None] | None = None
         """The current attempt, which lasts for as long as this process hosts or stands by."""
@@ -95,11 +101,11 @@ class ElectionLoop:
 
     async def run(self) -> None:
         """Host or stand by, until `close`."""
-        OWNER.set(self.hosting)
+        OWNER.set(self.worker)
         SERVICE_CONTEXT.set(self._decimal_context)
         try:
-            if self.hosting.directory.host:
-                self.hosting.note_command()
+            if self.worker.directory.host:
+                self.worker.note_command()
             while not self._is_closing:
                 pause_s = self.step()
                 self._rescheduled.clear()
@@ -110,17 +116,17 @@ class ElectionLoop:
                 if self._attempt is not None:
                     await self._attempt
             finally:
-                self.hosting.end_preparation()
-                self.hosting.gave_way.clear()
-                self.hosting.membership.leave()
+                self.worker.end_preparation()
+                self.worker.gave_way.clear()
+                self.worker.membership.leave()
 
     def close(self) -> None:
         """Make `run` stop the node and return."""
         self._is_closing = self._processes.is_closing = True
         # This process may be in a pause, hosting or standing by: each line ends one of these waits.
         self._rescheduled.set()
-        self.hosting.leave.set()
-        self.hosting.peers.hang_up()
+        self.worker.leave.set()
+        self.worker.peers.hang_up()
 
     def step(self) -> float:
         """Do what is due: begin an attempt to stand by or to host, or check the host's sockets.
@@ -128,16 +134,16 @@ class ElectionLoop:
         Returns:
             The seconds until more is due; infinity while only an event can change that.
         """
-        hosting = self.hosting
-        if not self._is_closing and hosting.clock.boot_ms() >= self._due_ms:
+        worker = self.worker
+        if not self._is_closing and worker.clock.boot_ms() >= self._due_ms:
             self._due_ms = math.inf
             if self._attempt is None:
                 self._attempt = asyncio.create_task(self._compete())
-            elif hosting.node is not None:
+            elif worker.node is not None:
                 self._check_sockets()
-            elif hosting.own.host is None:
-                hosting.peers.hang_up()  # to meet the host again
-        return max(0, self._due_ms - hosting.clock.boot_ms()) / 1000
+            elif worker.own.primary is None:
+                worker.peers.hang_up()  # to meet the host again
+        return max(0, self._due_ms - worker.clock.boot_ms()) / 1000
 
     def find_node(self, is_known: bool = True) -> Node | None:
         """Return the node if this process runs it, and None if another process does.
@@ -149,276 +155,277 @@ class ElectionLoop:
         Raises:
             Exception: no process runs the node; a `ClientError` says whether waiting may help.
         """
-        hosting, own = self.hosting, self.hosting.own
+        worker, own = self.worker, self.worker.own
         if own.failure is not None:
             self.failures.explain_lasting_failure(is_known)
-        if own.host is not None:
+        if own.primary is not None:
             return None
-        if hosting.node is not None:
-            return hosting.node
+        if worker.node is not None:
+            return worker.node
         if own.failure is not None and is_known:
             raise own.failure.with_traceback(None)
-        cause = own.failure or hosting.obstacle
+        cause = own.failure or worker.obstacle
         raise lasting_like(cause, ClientError(str(cause), code="UNAVAILABLE"))
 
     def _schedule(self, delay_ms: int) -> None:
-        self._due_ms = self.hosting.clock.boot_ms() + delay_ms
+        self._due_ms = self.worker.clock.boot_ms() + delay_ms
         self._rescheduled.set()
 
     async def _compete(self) -> None:
         """Make one attempt, and schedule the next one."""
-        hosting, pause_ms, awaits_restore = self.hosting, _RETRY_MS, False
+        worker, pause_ms, awaits_restore = self.worker, _RETRY_MS, False
         try:
             # Standing by comes first: the kernel ends the connection even if the host is killed,
             # so the lock is polled only while a host starts or stops.
-            if await self._stand_by() or await self._host():
-                pause_ms = _PAUSES_MS[hosting.report(Happened.NODE_FREE)]
+            if await self._stand_by() or await self._run_node():
+                pause_ms = _PAUSES_MS[worker.report(Happened.NODE_FREE)]
         except Exception as exc:
             if isinstance(exc, StorageLockedError) or self.failures.excuse(exc):
-                hosting.obstacle = str(exc)
-                if hosting.expects_host_until_ms == math.inf:  # its own start has failed
-                    hosting.expects_host_until_ms = -math.inf
-                awaits_restore = hosting.awaits_restore or self._is_being_restored()
+                worker.obstacle = str(exc)
+                if worker.expects_primary_until_ms == math.inf:  # its own start has failed
+                    worker.expects_primary_until_ms = -math.inf
+                awaits_restore = worker.awaits_restore or self._is_being_restored()
             else:
                 pause_ms = self._fail(exc)
-        hosting.awaits_restore = awaits_restore
+        worker.awaits_restore = awaits_restore
         self._plan_wait()
-        hosting.has_looked.set()
+        worker.has_looked.set()
         self._attempt = None
         self._schedule(pause_ms)
 
     def _plan_wait(self) -> None:
         """Go on expecting a host if a worker has the directory, or has just left it."""
-        hosting = self.hosting
-        if hosting.own.is_client:
+        worker = self.worker
+        if worker.own.is_client:
             return
-        if hosting.expects_host_until_ms == math.inf or hosting.holder.is_shown():
-            hosting.expects_host_until_ms = hosting.clock.boot_ms() + _HANDOVER_MS
+        if worker.expects_primary_until_ms == math.inf or worker.holder.is_shown():
+            worker.expects_primary_until_ms = worker.clock.boot_ms() + _HANDOVER_MS
 
     def _is_being_restored(self) -> bool:
         """Tell whether the lock's holder restores a backup, and so may wait for a handover."""
-        directory = self.hosting.directory
+        directory = self.worker.directory
         return directory.config.backup.auto_restore and DataDirectory(directory.path).is_unfilled()
 
     def _fail(self, error: Exception) -> int:
         """Let calls raise the error of a start; return the pause before the next attempt."""
-        hosting = self.hosting
+        worker = self.worker
         # Log each failure once, not each attempt. The node has logged a failed command.
         is_abandoned = self._is_closing and isinstance(error, NotRunningError)
-        if not (is_abandoned or failed_command(error)) and str(error) != str(hosting.own.failure):
+        if not (is_abandoned or failed_command(error)) and str(error) != str(worker.own.failure):
             # The other workers of a replaced instance try when its primary worker stops.
             is_refused = isinstance(error, CommitLogError) and error.is_lasting
-            is_replaced = is_refused and hosting.directory.config.backup.auto_restore
+            is_replaced = is_refused and worker.directory.config.backup.auto_restore
             level = logging.WARNING if is_replaced else logging.ERROR
-            logger.log(level, "%s: cannot host the node: %s", hosting.directory.path, error)
-        hosting.end_preparation()
-        hosting.report(Failed(error))
-        hosting.expects_host_until_ms = -math.inf
+            logger.log(level, "%s: cannot host the node: %s", worker.directory.path, error)
+        worker.end_preparation()
+        worker.report(Failed(error))
+        worker.expects_primary_until_ms = -math.inf
         if is_lasting := self.failures.is_lasting(error):
-            self.failures.gave_up_ms = hosting.clock.boot_ms()
-        hosting.notify()
+            self.failures.gave_up_ms = worker.clock.boot_ms()
+        worker.notify()
         return _RETRY_MS if is_lasting else _AFTER_FAILURE_MS
 
     # Another process is the host
 
     async def _stand_by(self) -> bool:
         """Return when the host has gone; False if there was none."""
-        hosting = self.hosting
-        if (connection := await hosting.peers.connect(hosting.directory.peers_socket)) is None:
+        worker = self.worker
+        if (connection := await worker.peers.connect(worker.directory.peers_socket)) is None:
             return False
         reader, writer = connection
-        hosting.awaits_restore = False
-        hosting.has_looked.set()  # before the greeting: the host may be stopped, or busy
+        worker.awaits_restore = False
+        worker.has_looked.set()  # before the greeting: the host may be stopped, or busy
         try:
             # A `close` during the connect could not hang up on this writer yet.
-            if not self._is_closing and (host := await receive(reader)):
-                self._meet(host, writer)
+            if not self._is_closing and (primary := await receive(reader)):
+                self._meet(primary, writer)
                 # The successor's code decides whether this process lets it try the lock first.
                 while successor := await receive(reader):
-                    hosting.report(SuccessorAnnounced(successor))
-                    if not hosting.own.is_client:  # the host may take long to save its state
-                        hosting.expects_host_until_ms = math.inf
+                    worker.report(SuccessorAnnounced(successor))
+                    if not worker.own.is_client:  # the host may take long to save its state
+                        worker.expects_primary_until_ms = math.inf
         finally:
-            hosting.met = None
-            hosting.report(Happened.HOST_LOST)
-            hosting.peers.disconnect(writer)
-        hosting.obstacle = "the primary worker has stopped, and no process has taken over"
+            worker.met = None
+            worker.report(Happened.PRIMARY_LOST)
+            worker.peers.disconnect(writer)
+        worker.obstacle = "the primary worker has stopped, and no process has taken over"
         return True
 
-    def _meet(self, host: CodeFingerprint, writer: asyncio.StreamWriter) -> None:
-        hosting, directory, machine = self.hosting, self.hosting.directory, self.hosting.machine
-        if host.data_name != machine.data_name:
-            text = f"{directory.path}: holds {host.data_name}, not {machine.data_name}"
+    def _meet(self, primary: CodeFingerprint, writer: asyncio.StreamWriter) -> None:
+        worker, directory, machine = self.worker, self.worker.directory, self.worker.machine
+        if primary.data_name != machine.data_name:
+            text = f"{directory.path}: holds {primary.data_name}, not {machine.data_name}"
             if (config := directory.config).log.url:
                 store = attribute(unopened_log(config, directory.path / "log")[0], "store")
                 text += f". To give it a log of its own, {own_log_hint(store)}"
             raise ConfigError(text)
-        hosting.membership.enter()
+        worker.membership.enter()
         self._runner.note_data()
-        self._runner.has_hosts_code = not hosting.own.code.is_edit_of(host)
+        self._runner.follows_same_code = not worker.own.code.is_edit_of(primary)
         self._defers_until_ms = 0
         self._processes.keeps_node_until_ms = -math.inf
-        hosting.unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
-        self._is_outdated = machine.deploys_at_start and host.version > machine.version
-        gave_way_ns = hosting.gave_way_ns() if self._is_undeployed else 0
-        if gave_way_ns and hosting.membership.has_third_code(host.modules, gave_way_ns):
+        worker.unlisted_until_ms = 0.0 if CLASS in primary.modules else math.inf
+        self._is_outdated = machine.deploys_at_start and primary.version > machine.version
+        gave_way_ns = worker.gave_way_ns() if self._is_undeployed else 0
+        if gave_way_ns and worker.membership.has_third_code(primary.modules, gave_way_ns):
             gave_way_ns = 0  # that may have been deployed since, although it does not host now
-        hosting.met, action = host, hosting.report(HostMet(host, self._is_undeployed, gave_way_ns))
+        worker.met, action = (
+            primary,
+            worker.report(PrimaryMet(primary, self._is_undeployed, gave_way_ns)),
+        )
         if action is Action.CHALLENGE:
-            self._challenged_ns = max(host.loaded_ns, hosting.gave_way_ns())
+            self._challenged_ns = max(primary.loaded_ns, worker.gave_way_ns())
         else:
             self._challenged_ns = 0
-            hosting.end_preparation()
+            worker.end_preparation()
         if action is Action.FOLLOW:
             self._is_undeployed = False
-            hosting.note_deploy()
-            hosting.offer_retention()
-            if hosting.forwards_queries:  # a watch, or a query under way, moves here unasked
-                hosting.report(Happened.HOST_ANSWERS)
-            hosting.notify()
+            worker.note_deploy()
+            worker.offer_retention()
+            if worker.forwards_queries:  # a watch, or a query under way, moves here unasked
+                worker.report(Happened.PRIMARY_ANSWERS)
+            worker.notify()
         else:
-            hosting.obstacle = "the primary worker runs older code, and has not stepped down"
+            worker.obstacle = "the primary worker runs older code, and has not stepped down"
         if action is Action.CHALLENGE:
-            if machine.deploys_at_start and self._replaces_declared(host):
+            if machine.deploys_at_start and self._replaces_declared(primary):
                 warn_of_replacing()  # a `Machine` has a record of its service, and warns by that
-            if self._is_prepared(host):
-                send(writer, hosting.own.code)
-        elif action is Action.HOLD_CALLS and not host.has_commanded:
+            if self._is_prepared(primary):
+                send(writer, worker.own.code)
+        elif action is Action.HOLD_CALLS and not primary.has_commanded:
             self._schedule(_AFTER_FAILURE_MS)  # its first command may make its code the newer one
 
-    def _replaces_declared(self, host: CodeFingerprint) -> bool:
-        hosting = self.hosting
-        is_script = not hosting.directory.host and hosting.own.code.is_edit_of(host)
-        return is_script and any(one.is_declared for one in hosting.membership.other_processes())
+    def _replaces_declared(self, primary: CodeFingerprint) -> bool:
+        worker = self.worker
+        is_script = not worker.directory.host and worker.own.code.is_edit_of(primary)
+        return is_script and any(one.is_declared for one in worker.membership.other_processes())
 
-    def _is_prepared(self, host: CodeFingerprint) -> bool:
+    def _is_prepared(self, primary: CodeFingerprint) -> bool:
         """Tell whether to challenge now; otherwise this process meets the host again later."""
-        hosting = self.hosting
-        if hosting.preparation is None and hosting.own.code.has_other_schema(host):
-            hosting.preparation = self._part.deploy_check()
-        if hosting.preparation is None or hosting.preparation.is_done:
+        worker = self.worker
+        if worker.preparation is None and worker.own.code.has_other_schema(primary):
+            worker.preparation = self._part.deploy_check()
+        if worker.preparation is None or worker.preparation.is_done:
             return True
-        if hosting.preparation.begin(self._runner.builder, self._on_prepared):
-            hosting.obstacle = "this process checks its deploy, while the earlier code serves"
+        if worker.preparation.begin(self._runner.builder, self._on_prepared):
+            worker.obstacle = "this process checks its deploy, while the earlier code serves"
         else:
-            hosting.obstacle = "another process checks a deploy, while the earlier code serves"
+            worker.obstacle = "another process checks a deploy, while the earlier code serves"
             self._schedule(_TURN_MS)
         return False
 
     def _on_prepared(self, refusal: Exception | None) -> None:
         if refusal is not None:
             self._fail(refusal)
-        self.hosting.peers.hang_up()
+        self.worker.peers.hang_up()
 
     # This process is the host
 
     def _may_start(self) -> bool:
-        hosting, path = self.hosting, self.hosting.directory.path
-        if hosting.own.is_client:
-            hosting.obstacle = (
+        worker, path = self.worker, self.worker.directory.path
+        if worker.own.is_client:
+            worker.obstacle = (
                 f"no service runs on {path}, and a client starts none: the service calls serve()"
             )
             return False
-        if self.failures.gave_up_ms is not None and hosting.own.failure:
+        if self.failures.gave_up_ms is not None and worker.own.failure:
             return False
-        if self._is_outdated and hosting.membership.has_higher_version():
-            hosting.obstacle = "a process with a higher version has not taken over yet"
+        if self._is_outdated and worker.membership.has_higher_version():
+            worker.obstacle = "a process with a higher version has not taken over yet"
             return False
-        is_new = (
-            hosting.machine.deploys_at_start and hosting.clock.boot_ms() < self._defers_until_ms
-        )
-        if is_new and hosting.membership.has_lower_version():
-            hosting.obstacle = "a process with a lower version has yet to save its state"
+        is_new = worker.machine.deploys_at_start and worker.clock.boot_ms() < self._defers_until_ms
+        if is_new and worker.membership.has_lower_version():
+            worker.obstacle = "a process with a lower version has yet to save its state"
             self._expect_deferred_to()
             return False
         self.failures.gave_up_ms = None
-        if not hosting.own.may_host:
-            hosting.obstacle = (
+        if not worker.own.may_run_node:
+            worker.obstacle = (
                 "no process hosts the node, and this one cannot: it was forked while its parent "
                 "had the storage open. Close the connection before forking"
             )
             return False
-        if hosting.preparation and hosting.preparation.is_worth_waiting_for():
+        if worker.preparation and worker.preparation.is_worth_waiting_for():
             return False
-        return not (hosting.own.code.is_served and self._awaits_other_worker())
+        return not (worker.own.code.is_served and self._awaits_other_worker())
 
     def _awaits_other_worker(self) -> bool:
         """Tell whether another worker has the directory, or would get it back after a start."""
-        hosting = self.hosting
-        if hosting.holder.is_shown():  # first, because its start may end by giving way
-            hosting.obstacle = "another worker is starting or stopping the node"
+        worker = self.worker
+        if worker.holder.is_shown():  # first, because its start may end by giving way
+            worker.obstacle = "another worker is starting or stopping the node"
             return True
-        would_give_way = hosting.gave_way_ns() > self._challenged_ns and hosting.have_other_schema()
-        if hosting.own.code.gives_way or not would_give_way:
+        would_give_way = worker.gave_way_ns() > self._challenged_ns and worker.have_other_schema()
+        if worker.own.code.gives_way or not would_give_way:
             return False
-        hosting.obstacle = "a worker of the withdrawn release has not taken over yet"
+        worker.obstacle = "a worker of the withdrawn release has not taken over yet"
         self._expect_deferred_to()
-        return hosting.clock.boot_ms() < hosting.expects_host_until_ms - _OWN_TRY_MS
+        return worker.clock.boot_ms() < worker.expects_primary_until_ms - _OWN_TRY_MS
 
     def _expect_deferred_to(self) -> None:
         """Keep `serve()` from timing out while this process lets another host first."""
-        hosting = self.hosting
-        hosting.expects_host_until_ms = max(
-            hosting.expects_host_until_ms, self._defers_until_ms + _OWN_TRY_MS
+        worker = self.worker
+        worker.expects_primary_until_ms = max(
+            worker.expects_primary_until_ms, self._defers_until_ms + _OWN_TRY_MS
         )
 
-    async def _host(self) -> bool:
+    async def _run_node(self) -> bool:
         """Return when the node has stopped; False if this process must not start it."""
         if not self._may_start():
             return False
-        hosting = self.hosting
+        worker = self.worker
         async with AsyncExitStack() as stack:
-            stack.callback(hosting.holder.clear)
+            stack.callback(worker.holder.clear)
             node = await self._runner.start(stack, self._waiting_workers)
             self._is_undeployed = False
             if not self._is_closing:  # such a start deploys nothing
-                hosting.note_deploy()
-            if not hosting.leave.is_set():
-                hosting.node, self.failures.cache_faults = node, 0
+                worker.note_deploy()
+            if not worker.leave.is_set():
+                worker.node, self.failures.cache_faults = node, 0
                 self._schedule(_CHECK_SOCKETS_MS)
-                hosting.report(Happened.NODE_SERVING)
-                hosting.offer_retention()
-                logger.info("%s: process %d hosts the node", hosting.directory.path, os.getpid())
-                hosting.notify()
-            ends = [asyncio.create_task(one) for one in (hosting.leave.wait(), node.wait_stopped())]
+                worker.report(Happened.NODE_SERVING)
+                worker.offer_retention()
+                logger.info("%s: process %d hosts the node", worker.directory.path, os.getpid())
+                worker.notify()
+            ends = [asyncio.create_task(one) for one in (worker.leave.wait(), node.wait_stopped())]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             await self.finish_tasks()
             if (workers := self._waiting_workers()) and all(workers):
                 await core_of(node).snapshot_schedule.shorten_replay()
             # Before the node stops: new calls wait for the next host instead of failing here.
-            hosting.node = None
-            hosting.obstacle = "the node has stopped, and no process has taken over"
+            worker.node = None
+            worker.obstacle = "the node has stopped, and no process has taken over"
             await cancel_all(ends)  # the node logs its failure
         # Clear it only now, because a second successor may have asked while the node stopped.
         if not self._is_closing:
-            hosting.leave.clear()
+            worker.leave.clear()
         # No restart: code that can read the newer version would roll it back.
         if isinstance(failure := core_of(node).failure, UpgradeRequiredError):
             raise failure
         if core_of(node).owes_snapshot and not await self._is_taken_over():
             self._must_save = True  # the workers have stopped too, as in a shutdown of the service
-            await self._host()
+            await self._run_node()
         return True
 
     async def finish_tasks(self) -> None:
         """Let the node's running tasks end before it stops, so that their commands reach it."""
-        if self.hosting.node is not None:
-            await core_of(self.hosting.node).finish_tasks()
+        if self.worker.node is not None:
+            await core_of(self.worker.node).finish_tasks()
 
     def _waiting_workers(self) -> list[bool]:
         """Return `Role.waiting_workers`; a process that only steps down counts as other code."""
         if not self._is_closing:
             return [False]
-        if self._must_save or not self.hosting.machine.deploys_at_start:
+        if self._must_save or not self.worker.machine.deploys_at_start:
             return []
-        return self.hosting.membership.waiting_workers()
+        return self.worker.membership.waiting_workers()
 
     async def _is_taken_over(self) -> bool:
         """Wait until a worker locks the directory; its node then leaves a snapshot at its stop."""
         for _ in range(_HANDOVER_MS // _RETRY_MS):
             await asyncio.sleep(_RETRY_MS / 1000)
             try:
-                with DirectoryLock(self.hosting.directory.path).held(is_reader=True):
+                with DirectoryLock(self.worker.directory.path).held(is_reader=True):
                     if not any(self._waiting_workers()):
                         break
             except StorageLockedError:
@@ -431,5 +438,5 @@ class ElectionLoop:
             self._schedule(_CHECK_SOCKETS_MS)
             return
         text = "%s: its sockets were replaced; the node starts again"
-        logger.warning(text, self.hosting.directory.path)
-        self.hosting.leave.set()
+        logger.warning(text, self.worker.directory.path)
+        self.worker.leave.set()

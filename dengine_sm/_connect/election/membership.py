@@ -23,7 +23,7 @@ import attrs
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import is_daemonic, lock
 from dengine_sm._connect.election.fingerprint import CLASS, Description
-from dengine_sm._connect.election.inferred_service import Process, Service, Standing
+from dengine_sm._connect.election.inferred_service import Process, Service, ServiceRank
 from dengine_sm._connect.election.loaded_code import differences
 from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.target import Directory
@@ -142,7 +142,7 @@ class Membership:
         """Yield the live processes that can hold up a deploy: the service and its successors."""
         for one in self._live():
             process = one.process
-            if one.code and not (process and self.service.standing_of(process) is Standing.READER):
+            if one.code and not (process and self.service.rank_of(process) is ServiceRank.READER):
                 yield one
 
     def other_processes(self) -> list[Process]:

@@ -19,7 +19,7 @@ infer from the commands and queries of other processes is frozen, as in `inferre
 - A host that is not the service leaves the node to a process that is, or that can become it.
 - A host whose code would answer other processes wrongly gives way to them.
 
-`decide` changes nothing and does no I/O of its own. `Hosting` reports events to it, and the
+`decide` changes nothing and does no I/O of its own. `WorkerState` reports events to it, and the
 `ElectionLoop` carries out the actions that it returns.
 """
 
@@ -38,11 +38,11 @@ class Candidate:
     """This process, as far as the election is concerned."""
 
     code: CodeFingerprint
-    may_host: bool = True
+    may_run_node: bool = True
     """False if this process cannot open the storage."""
     is_client: bool = False
     """Whether it has yet to call `serve()`, or has `host=False`."""
-    host: CodeFingerprint | None = None
+    primary: CodeFingerprint | None = None
     """The code of another process that hosts, while this one sends its calls there."""
     failure: Exception | None = None
     """The reason why this process could not start the node, or deploy its code."""
@@ -60,14 +60,14 @@ class Candidate:
     @property
     def has_other_code(self) -> bool:
         """Whether another process hosts, with other code."""
-        return self.host is not None and self.code.is_edit_of(self.host)
+        return self.primary is not None and self.code.is_edit_of(self.primary)
 
     @property
     def has_newer_code(self) -> bool:
         """Whether another process hosts, with older code."""
-        if self.host is None or not self.code.is_edit_of(self.host):
+        if self.primary is None or not self.code.is_edit_of(self.primary):
             return False
-        return attrs.evolve(self.code, gives_way=GivesWay.NO).is_newer_than(self.host)
+        return attrs.evolve(self.code, gives_way=GivesWay.NO).is_newer_than(self.primary)
 
 
 class Others(Protocol):
@@ -92,13 +92,13 @@ class Happened(StrEnum):
     """A standby has asked this process to step down."""
     OUTRANKED = auto()
     """This process hosts and is not the service, but a standby is, or can become it."""
-    HOST_LOST = auto()
+    PRIMARY_LOST = auto()
     """The connection to the other process that hosted has ended."""
     NODE_FREE = auto()
     """The last host, which may be this process, has released the directory."""
     COMMAND_CALLED = auto()
     QUERY_FORWARDED = auto()
-    HOST_ANSWERS = auto()
+    PRIMARY_ANSWERS = auto()
     """The host gets a query of this process, or takes over the queries sent to the one before."""
     OWN_CODE_NEEDED = auto()
     """A command is about to be sent, or the host could not answer a query."""
@@ -119,7 +119,7 @@ class Happened(StrEnum):
 
 
 @attrs.frozen
-class HostMet:
+class PrimaryMet:
     """Another process hosts, and has sent its code."""
 
     code: CodeFingerprint
@@ -154,7 +154,7 @@ class RetentionCompared:
     """Whether commands are deploying this process's code."""
 
 
-Event: TypeAlias = Happened | HostMet | SuccessorAnnounced | Failed | RetentionCompared
+Event: TypeAlias = Happened | PrimaryMet | SuccessorAnnounced | Failed | RetentionCompared
 
 
 class Action(Enum):
@@ -197,35 +197,37 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case Happened.OWN_CODE_NEEDED:
             return _insist(own)
         case Happened.QUERY_FORWARDED:
-            is_later_version = own.host is not None and own.code.version > own.host.version
+            is_later_version = own.primary is not None and own.code.version > own.primary.version
             return _insist(own) if is_later_version else (own, Action.NOTHING)
-        case Happened.HOST_ANSWERS:
-            other, known = own.host if own.has_other_code else None, own.warned_of
+        case Happened.PRIMARY_ANSWERS:
+            other, known = own.primary if own.has_other_code else None, own.warned_of
             is_news = other is not None and (known is None or other.is_edit_of(known))
             return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
 
-        case HostMet(host, True, gave_way_ns) if gave_way_ns > host.loaded_ns and (
-            own.code.is_edit_of(host)
+        case PrimaryMet(primary, True, gave_way_ns) if gave_way_ns > primary.loaded_ns and (
+            own.code.is_edit_of(primary)
         ):
             # That worker has deployed this code, and a start here would give way too.
             code = attrs.evolve(own.code, gives_way=GivesWay.OUTDATED)
-            return decide(attrs.evolve(own, code=code), others, HostMet(host))
-        case HostMet(host, must_deploy):
-            if must_deploy and own.code.is_edit_of(host):  # that may have started since the call
+            return decide(attrs.evolve(own, code=code), others, PrimaryMet(primary))
+        case PrimaryMet(primary, must_deploy):
+            if must_deploy and own.code.is_edit_of(primary):  # that may have started since the call
                 own = attrs.evolve(own, code=own.code.served())
-            own = attrs.evolve(own, is_superseded=host.supersedes(own.code))
-            is_needed = must_deploy and own.may_host and not (host.is_served or own.is_superseded)
-            if not (is_needed or own.code.supersedes(host)):
-                return attrs.evolve(own, host=host, failure=None), Action.FOLLOW
+            own = attrs.evolve(own, is_superseded=primary.supersedes(own.code))
+            is_needed = (
+                must_deploy and own.may_run_node and not (primary.is_served or own.is_superseded)
+            )
+            if not (is_needed or own.code.supersedes(primary)):
+                return attrs.evolve(own, primary=primary, failure=None), Action.FOLLOW
             # Code that cannot start interrupts the service only once.
-            can_start = own.may_host and own.failure is None
+            can_start = own.may_run_node and own.failure is None
             return own, Action.CHALLENGE if can_start else Action.HOLD_CALLS
         case SuccessorAnnounced(successor):
             # A reader with the successor's code would lose the node to the earlier host again.
             defers = successor.supersedes(own.code) or not own.code.has_commanded
             return attrs.evolve(own, is_superseded=defers), Action.NOTHING
-        case Happened.HOST_LOST:
-            return attrs.evolve(own, host=None), Action.NOTHING
+        case Happened.PRIMARY_LOST:
+            return attrs.evolve(own, primary=None), Action.NOTHING
         case Happened.NODE_FREE:
             # The pause is finite, because the successor may die before it hosts.
             if own.is_outranked and not own.code.has_commanded:
@@ -275,7 +277,7 @@ def _set_retention(own: Candidate, others: Others, event: RetentionCompared) -> 
     done = attrs.evolve(own, has_set_retention=True)
     if event.is_settled or own.has_set_retention or own.is_client:
         return done, Action.NOTHING
-    is_harmless = event.is_longer and own.host is None and not others.have_other_schema()
+    is_harmless = event.is_longer and own.primary is None and not others.have_other_schema()
     if not own.has_other_code and (own.code.has_commanded or event.is_deploying or is_harmless):
         return done, Action.STORE_RETENTION
     return own, Action.NOTHING
@@ -293,15 +295,15 @@ def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
 
 def _insist(own: Candidate) -> Decision:
     """Claim the node for a call that needs this code, even if this process has given way."""
-    if own.host is not None and own.code.gives_way == GivesWay.AWAITS_DEPLOY:
+    if own.primary is not None and own.code.gives_way == GivesWay.AWAITS_DEPLOY:
         code = attrs.evolve(own.code, gives_way=GivesWay.NO)
         return _claim(attrs.evolve(own, code=code, insists=True))
-    return (own, Action.NOTHING) if own.host is None or own.code.has_commanded else _claim(own)
+    return (own, Action.NOTHING) if own.primary is None or own.code.has_commanded else _claim(own)
 
 
 def _claim(own: Candidate) -> Decision:
     """Stop counting as a process that only reads, and have the host's rank compared again."""
     own = attrs.evolve(own, code=attrs.evolve(own.code, has_commanded=True))
-    if own.host is not None and (own.has_other_code or own.code.supersedes(own.host)):
-        return attrs.evolve(own, host=None, is_superseded=False), Action.REJOIN
+    if own.primary is not None and (own.has_other_code or own.code.supersedes(own.primary)):
+        return attrs.evolve(own, primary=None, is_superseded=False), Action.REJOIN
     return own, Action.NOTHING

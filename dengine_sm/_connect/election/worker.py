@@ -62,7 +62,7 @@ class DeployCheck(Protocol):
         """Abandon the work, or free its result, and let another process check."""
 
 
-class Hosting:
+class WorkerState:
     """One process's state in the election; to `decide`, it is the `Others`.
 
     Only the background thread changes it. Any thread may read it.
@@ -92,7 +92,7 @@ class Hosting:
         """This event makes this process stop its node."""
         self.awaits_restore = False
         """Whether another process has begun to restore the directory, and does not host it yet."""
-        self.expects_host_until_ms = -math.inf
+        self.expects_primary_until_ms = -math.inf
         """Until then, a worker's node starts or stops, or the next one is about to start."""
         self.holder, self.gave_way = HolderNote(directory.path), GaveWayNote(directory.path)
         self.forwards_queries = False
@@ -112,14 +112,14 @@ class Hosting:
         return self.node_has_plugin or (preparation is not None and preparation.has_plugin_open)
 
     @property
-    def other_host(self) -> CodeFingerprint | None:
+    def other_primary(self) -> CodeFingerprint | None:
         """The code of another process that hosts, also while this one prepares to take over."""
-        return self.own.host or (self.met if self.preparation else None)
+        return self.own.primary or (self.met if self.preparation else None)
 
     @property
     def is_starting(self) -> bool:
         """Whether a start, its check, a restore or a handover is under way, which may take long."""
-        if self.clock.boot_ms() < self.expects_host_until_ms:
+        if self.clock.boot_ms() < self.expects_primary_until_ms:
             return True
         return self.own.is_starting or self.preparation is not None or self.awaits_restore
 
@@ -152,7 +152,7 @@ class Hosting:
         """Tell the other workers that this one has locked the directory, and is worth the wait."""
         self.holder.show()
         self.obstacle = "the node is starting"
-        self.expects_host_until_ms = math.inf
+        self.expects_primary_until_ms = math.inf
 
     def note_deploy(self) -> None:
         """Tell the workers with this code whether it gives way, once `serve()` has deployed it."""
@@ -162,7 +162,7 @@ class Hosting:
             self.gave_way.clear()
 
     def gave_way_ns(self) -> int:
-        """Return `HostMet.gave_way_ns`; 0 if there is no such worker."""
+        """Return `PrimaryMet.gave_way_ns`; 0 if there is no such worker."""
         noted, own = map(CodeFingerprint.from_json, self.gave_way.shown()), self.own.code
         return max((one.loaded_ns for one in noted if not own.differs_from(one)), default=0)
 
@@ -170,7 +170,7 @@ class Hosting:
         """Stop counting as a process that only reads."""
         self.membership.note_command()
         self.report(Happened.COMMAND_CALLED)
-        if self.node or self.own.host:  # otherwise this follows when there is a host
+        if self.node or self.own.primary:  # otherwise this follows when there is a host
             self.offer_retention()
 
     def offer_retention(self, *, is_deploying: bool = False) -> None:

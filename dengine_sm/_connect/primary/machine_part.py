@@ -27,7 +27,7 @@ class Sockets(NamedTuple):
     """Gives the servers the entries of each applied chunk."""
 
 
-class HostPart(Protocol):
+class PrimaryPart(Protocol):
     """The part of hosting that depends on the machine; the background thread calls it."""
 
     def builder(self, directory: Directory) -> NodeBuilder:

@@ -15,8 +15,8 @@ from dengine_sm._base.setting_names import as_written
 from dengine_sm._connect.calls.command_socket import MOST_BYTES
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm._connect.election.rules import Happened
-from dengine_sm._connect.election.worker import Hosting
-from dengine_sm._connect.primary.machine_part import HostPart
+from dengine_sm._connect.election.worker import WorkerState
+from dengine_sm._connect.primary.machine_part import PrimaryPart
 from dengine_sm._connect.primary.processes import LiveProcesses
 from dengine_sm._connect.primary.shared_retention import SharedRetention
 from dengine_sm._connect.primary.start_failures import not_deployed
@@ -72,9 +72,9 @@ def require_deployed(temporary: Node) -> None:
 class NodeRunner:
     """Runs a new node each time that this process becomes the host."""
 
-    def __init__(self, hosting: Hosting, part: HostPart, processes: LiveProcesses) -> None:
-        self._hosting, self._part, self._processes = hosting, part, processes
-        self._directory = hosting.directory
+    def __init__(self, worker: WorkerState, part: PrimaryPart, processes: LiveProcesses) -> None:
+        self._worker, self._part, self._processes = worker, part, processes
+        self._directory = worker.directory
         self._had_data = False
         """Whether the directory has had data. If it is empty later, no new node may begin there."""
         self._known_log = ""
@@ -83,7 +83,7 @@ class NodeRunner:
         """The socket files of the running node, as it has made them."""
         self._checked: dict[tuple[str, str], MachineSource] = {}
         """A standby builds a node for each try of the lock, and must not repeat the trial run."""
-        self.has_hosts_code = False
+        self.follows_same_code = False
         """Whether the directory's last host was this process, or one with the same code."""
 
     def note_data(self) -> None:
@@ -112,20 +112,20 @@ class NodeRunner:
 
     async def start(self, stack: AsyncExitStack, waiting_workers: Callable[[], list[bool]]) -> Node:
         """Start a node and serve it, until the stack unwinds; see `Role.waiting_workers`."""
-        hosting, directory = self._hosting, self._directory
+        worker, directory = self._worker, self._directory
         sockets = self._part.sockets(directory)
         role = Role(
             is_temporary=directory.is_temporary,
             is_service=bool(directory.host),
             processes=self._processes,
-            history=hosting.retention,
+            history=worker.retention,
             history_version=directory.history_version,
-            new_history=hosting.new_retention,
+            new_history=worker.new_retention,
             keep_history=directory.store_history,
             check_server=lambda: check_server(node),
             is_undeclared=not directory.is_served,
             known_log=self._known_log,
-            on_locked=hosting.note_lock,
+            on_locked=worker.note_lock,
             head_start=self._head_start,
             on_applied=sockets.on_applied,
             waiting_workers=waiting_workers,
@@ -134,40 +134,40 @@ class NodeRunner:
         node, servers = build_as(role, self.builder()), list[NodeServer]()
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
-        stack.callback(hosting.peers.hang_up)  # last: the standbys find the lock free
+        stack.callback(worker.peers.hang_up)  # last: the standbys find the lock free
         transports = set[asyncio.Transport]()
         stack.callback(_close_all, transports)
         stack.push_async_callback(self._stop, node, servers)
         with as_written(directory.written):
             await self._start_node(node)
-        if hosting.leave.is_set():  # it gives way, and must answer no call
+        if worker.leave.is_set():  # it gives way, and must answer no call
             return node
         protocols: dict[Path, Callable[[], asyncio.Protocol]] = {
             path: partial(server, node, transports) for path, server in sockets.servers.items()
         }
         # Peers last: a standby that is greeted sends calls at once.
         protocols[directory.peers_socket] = partial(
-            hosting.peers.accept, self._greeting, self._on_challenge
+            worker.peers.accept, self._greeting, self._on_challenge
         )
         with storage_errors(directory.socket.parent, "create a socket"):
             await self._listen(node, servers, protocols, stack)
         return node
 
     async def _start_node(self, node: Node) -> None:
-        hosting = self._hosting
+        worker = self._worker
         # Set this before the start, because another thread may fork while the storage opens.
-        hosting.node_has_plugin = self._part.has_plugin(core_of(node).source)
-        hosting.report(Happened.NODE_STARTING)
+        worker.node_has_plugin = self._part.has_plugin(core_of(node).source)
+        worker.report(Happened.NODE_STARTING)
         try:
             await self._start_unless_abandoned(node)
         finally:
-            hosting.is_start_interrupted = False
-            hosting.report(Happened.NODE_START_ENDED)
+            worker.is_start_interrupted = False
+            worker.report(Happened.NODE_START_ENDED)
         if self._directory.is_temporary:
             require_deployed(node)
         self.note_data()
-        returned_ms = hosting.clock.boot_ms() + _RETURN_MS
-        hosting.unlisted_until_ms = min(hosting.unlisted_until_ms, returned_ms)
+        returned_ms = worker.clock.boot_ms() + _RETURN_MS
+        worker.unlisted_until_ms = min(worker.unlisted_until_ms, returned_ms)
 
     async def _start_unless_abandoned(self, node: Node) -> None:
         try:
@@ -187,19 +187,19 @@ class NodeRunner:
 
         Any other start goes on: it may deploy, or owe the snapshot of the host before it.
         """
-        hosting, in_vain = self._hosting, 0
-        await hosting.leave.wait()
+        worker, in_vain = self._worker, 0
+        await worker.leave.wait()
         while in_vain < _LOOKS:
             await asyncio.sleep(_LOOK_S)
-            has_cause = hosting.is_start_interrupted or noted_cause(self._directory.path)
+            has_cause = worker.is_start_interrupted or noted_cause(self._directory.path)
             in_vain = in_vain + 1 if has_cause and self._processes.is_closing else 0
         limit.reschedule(0)
 
     def _head_start(self) -> HeadStart | None:
         """Return what the preparation has worked out, or else what a local query has."""
-        preparation = self._hosting.preparation
+        preparation = self._worker.preparation
         prepared = preparation.head_start() if preparation else None
-        self._hosting.end_preparation()
+        self._worker.end_preparation()
         return prepared or self._part.head_start()
 
     async def _listen(
@@ -209,7 +209,7 @@ class NodeRunner:
         protocols: dict[Path, Callable[[], asyncio.Protocol]],
         stack: AsyncExitStack,
     ) -> None:
-        directory, membership = self._directory, self._hosting.membership
+        directory, membership = self._directory, self._worker.membership
         directory.socket.parent.mkdir(mode=0o700, exist_ok=True)
         directory.socket.parent.chmod(0o700)
         membership.enter()
@@ -242,27 +242,27 @@ class NodeRunner:
         core, path = core_of(node), self._directory.socket.with_name("replayed")
         if core.shared is not None and (last := core.last_snapshot) is not None:
             with suppress(OSError, ValueError):  # a host of 0.6.0 writes none
-                if self.has_hosts_code:
+                if self.follows_same_code:
                     last.replayed_to = min(last.replayed_to, int(path.read_text()))
             with suppress(OSError):
                 path.write_text(str(last.replayed_to))
-        self.has_hosts_code = True
+        self.follows_same_code = True
 
     async def _stop(self, node: Node, servers: list[NodeServer]) -> None:
         # Both stop together: the port must be free before the lock is, and the servers' watches
         # end only when the node stops.
         await asyncio.gather(*(server.stop(grace_s=0.5) for server in servers), node.stop())
-        self._hosting.node_has_plugin = False
+        self._worker.node_has_plugin = False
 
     def _greeting(self) -> CodeFingerprint | None:
         # A standby may be accepted just before the node stops, and after the host has hung up.
-        if (node := self._hosting.node) is None:
+        if (node := self._worker.node) is None:
             return None
-        return attrs.evolve(self._hosting.own.code, is_deployed=self._part.is_deployed(node))
+        return attrs.evolve(self._worker.own.code, is_deployed=self._part.is_deployed(node))
 
     def _on_challenge(self) -> None:
         logger.info("%s: a process with newer code takes over", self._directory.path)
-        self._hosting.report(Happened.CHALLENGED)
+        self._worker.report(Happened.CHALLENGED)
 
 
 def _identity(socket: Path) -> tuple[int, int] | None:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from dengine_sm._connect.election.inferred_service import Process, Standing
+from dengine_sm._connect.election.inferred_service import Process, ServiceRank
 from dengine_sm._connect.election.rules import Action, Failed, Happened
-from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.election.worker import WorkerState
 
 if TYPE_CHECKING:
     from dengine_sm.application._deploy.inferred_role import Claim
@@ -24,14 +24,14 @@ logger = logging.getLogger("dengine_sm.connect")
 class LiveProcesses:
     """The `Processes` of the nodes that one connection hosts."""
 
-    def __init__(self, hosting: Hosting) -> None:
-        self._hosting, self._membership = hosting, hosting.membership
+    def __init__(self, worker: WorkerState) -> None:
+        self._worker, self._membership = worker, worker.membership
         self._process = self._membership.process
         self.other_processes = self._membership.other_processes
         self.kept_schedules = self._membership.kept_schedules
         self.declarations = self._membership.declarations
         self.keeps_node_until_ms = -math.inf
-        self.is_serving, self.is_closing = hosting.directory.is_served, False
+        self.is_serving, self.is_closing = worker.directory.is_served, False
 
     @property
     def process(self) -> Process:
@@ -40,25 +40,25 @@ class LiveProcesses:
 
     def deploys_on(self, event: str) -> bool:
         """Apply an event of the deployer, and tell whether it should deploy now."""
-        deploys = self._hosting.report(Happened(event)) is Action.DEPLOY
-        if deploys and event == Happened.DEPLOY_POSSIBLE and self._hosting.node:
-            self._hosting.offer_retention(is_deploying=True)
+        deploys = self._worker.report(Happened(event)) is Action.DEPLOY
+        if deploys and event == Happened.DEPLOY_POSSIBLE and self._worker.node:
+            self._worker.offer_retention(is_deploying=True)
         return deploys
 
     def note_claim(self, claim: Claim) -> None:
         """Leave the node to a process that is the service, or that can become it."""
-        hosting, standing, service = self._hosting, claim.standing, claim.service
+        worker, rank, service = self._worker, claim.rank, claim.service
         self._membership.service = service
-        if standing is Standing.SERVICE and claim.is_alone:
+        if rank is ServiceRank.SERVICE and claim.is_alone:
             self._process = attrs.evolve(self._process, has_served=True)
-        if standing is Standing.SERVICE or hosting.clock.boot_ms() < self.keeps_node_until_ms:
+        if rank is ServiceRank.SERVICE or worker.clock.boot_ms() < self.keeps_node_until_ms:
             return
-        if any(service.standing_of(one) > standing for one in self.other_processes()):
-            logger.info("%s: the service takes over", hosting.directory.path)
-            self.keeps_node_until_ms = hosting.clock.boot_ms() + _OUTRANKED_MS
-            hosting.report(Happened.OUTRANKED)
+        if any(service.rank_of(one) > rank for one in self.other_processes()):
+            logger.info("%s: the service takes over", worker.directory.path)
+            self.keeps_node_until_ms = worker.clock.boot_ms() + _OUTRANKED_MS
+            worker.report(Happened.OUTRANKED)
 
     def give_up(self, error: Exception) -> None:
         """Stop hosting, as if the start had failed."""
-        self._hosting.report(Failed(error))
-        self._hosting.leave.set()
+        self._worker.report(Failed(error))
+        self._worker.leave.set()

@@ -11,7 +11,7 @@ import os
 from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.format_names import is_older
 from dengine_sm._connect.calls.self_calls import SelfCallError
-from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm._rejected import Rejected
 from dengine_sm.errors import (
@@ -38,8 +38,8 @@ _CACHE_FAULTS = 3
 class StartFailures:
     """The failed starts of one process. A failure is lasting if each replay would fail alike."""
 
-    def __init__(self, hosting: Hosting) -> None:
-        self._hosting = hosting
+    def __init__(self, worker: WorkerState) -> None:
+        self._worker = worker
         self.gave_up_ms: int | None = None
         """When a start had a lasting failure, until a call asks for another one."""
         self.cache_faults = 0
@@ -51,7 +51,7 @@ class StartFailures:
         return is_excused
 
     def _may_be_wiped(self, error: Exception) -> bool:
-        directory = self._hosting.directory
+        directory = self._worker.directory
         if not is_cache(directory.config) or isinstance(error, StorageFormatError):
             return False
         if is_lasting(error):
@@ -61,7 +61,7 @@ class StartFailures:
 
     def is_lasting(self, error: Exception) -> bool:
         """Tell whether the machine's code has failed in a start that runs it on the log."""
-        return self._hosting.machine.deploys_at_start and (
+        return self._worker.machine.deploys_at_start and (
             isinstance(error, PluginError | StorageFormatError | StateDivergenceError)
             or is_machines_own(error)
             or (failed_command(error) is not None and not is_full_disk(error))
@@ -73,21 +73,21 @@ class StartFailures:
         The cause of such a failure may pass, so this also has the start retried from time to time.
         `is_known` says that the call has certainly not run.
         """
-        hosting = self._hosting
-        if (error := hosting.own.failure) is None or not self.is_lasting(error):
+        worker = self._worker
+        if (error := worker.own.failure) is None or not self.is_lasting(error):
             return
         if isinstance(error, DEngineError) and not is_machines_own(error):
             error.is_lasting = True
         since_ms = self.gave_up_ms
-        is_due = since_ms is not None and hosting.clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
+        is_due = since_ms is not None and worker.clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
         if is_due and not isinstance(error, UpgradeRequiredError):
             self.gave_up_ms = None
         # This code is too old for the data, and another process can take over.
-        if isinstance(error, StorageFormatError) and hosting.membership.has_higher_version():
+        if isinstance(error, StorageFormatError) and worker.membership.has_higher_version():
             raise ClientError(str(error), code="UNAVAILABLE")
         if is_machines_own(error):  # unwrapped, it would seem to come from this call
             raise ClientError(
-                f"the node cannot start, because {hosting.machine.cls.__name__} has raised "
+                f"the node cannot start, because {worker.machine.cls.__name__} has raised "
                 f"{type(error).__name__}: {error}; start a worker with corrected code",
                 code="INTERNAL",
                 is_lasting=True,

@@ -13,7 +13,7 @@ from dengine_sm._connect.election import loaded_code
 from dengine_sm._connect.election.inferred_service import (
     Process,
     Service,
-    Standing,
+    ServiceRank,
     warn_of_replacing,
 )
 from dengine_sm.application._code_warnings import Code, WarningKind, warn
@@ -46,7 +46,7 @@ class LocalProcesses(Protocol):
 class Claim(NamedTuple):
     """A node's conclusion on whether it is the service, with the record that it has to commit."""
 
-    standing: Standing
+    rank: ServiceRank
     service: Service
     has_commanded: bool
     """Whether a process with this code has sent a command."""
@@ -74,7 +74,7 @@ class Role:
         self._node, self._machine, self._schema, self._processes = node, machine, schema, processes
         self._own = None if processes is None else processes.process
         self._decoded: tuple[bytes | None, Service] = None, Service()
-        self.claimed = Claim(Standing.READER, Service(), has_commanded=False)
+        self.claimed = Claim(ServiceRank.READER, Service(), has_commanded=False)
         """The last claim that was committed."""
 
     def own(self) -> Process:
@@ -107,7 +107,7 @@ class Role:
         service = self.recorded(row)
         if self._processes is None and not (self._node or row):
             # A lone `Node` shares its directory with no other process.
-            return Claim(Standing.SERVICE, service, True, True)
+            return Claim(ServiceRank.SERVICE, service, True, True)
         own, local = self._local()
         commanders = [
             one
@@ -117,12 +117,12 @@ class Role:
         has_commanded = self.claimed.has_commanded or bool(commanders)
         is_first_command = has_commanded and not self.claimed.has_commanded
         is_alone = not any(one.runs_jobs for one in nodes.values()) and all(
-            service.standing_of(one) < Standing.SERVICE for one in local
+            service.rank_of(one) < ServiceRank.SERVICE for one in local
         )
-        standing = Standing.SERVICE if has_commanded or is_new else service.standing_of(own)
-        takes_over = standing is Standing.SUCCESSOR and is_alone
-        if standing < Standing.SERVICE and not takes_over:
-            return Claim(standing, service, False, is_alone=is_alone)
+        rank = ServiceRank.SERVICE if has_commanded or is_new else service.rank_of(own)
+        takes_over = rank is ServiceRank.SUCCESSOR and is_alone
+        if rank < ServiceRank.SERVICE and not takes_over:
+            return Claim(rank, service, False, is_alone=is_alone)
 
         is_superseded = not service.has_code_of(own) and service.node not in nodes
         if is_new or takes_over or is_first_command or is_superseded:
@@ -135,7 +135,7 @@ class Role:
         if is_new or (has_jobs and not (has_known_peer or own.is_declared)):
             service = service.with_program_of(own)
         is_known = own.has_commanded or service.lists(own)
-        return Claim(Standing.SERVICE, service, has_commanded, is_known, is_alone)
+        return Claim(ServiceRank.SERVICE, service, has_commanded, is_known, is_alone)
 
     def _local(self) -> tuple[Process, Sequence[Process]]:
         """Return this process and the other local processes; no others once it sent a command."""
@@ -156,7 +156,7 @@ class Role:
 
     def warn_of_jobs(self) -> None:
         """Warn that timers and tasks wait, if this node only reads and no service is live."""
-        if self.claimed.standing is Standing.READER and self.claimed.is_alone:
+        if self.claimed.rank is ServiceRank.READER and self.claimed.is_alone:
             warn_once("dengine_sm.application", _JOBS_WAIT, self._edits(self.claimed.service))
 
     def warn_if_replacing(self, row: bytes | None, claim: Claim) -> None:

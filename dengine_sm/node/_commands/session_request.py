@@ -20,7 +20,7 @@ from dengine_sm.node._commands.session_table import Refusal
 _SPEAKS, _RUNS = b"\xffspeaks ", b"runs "
 
 
-def opening_for(formats: Sequence[str]) -> Envelope:
+def request_for(formats: Sequence[str]) -> Envelope:
     """Return the request of a sender."""
     return Envelope.of(0, 0, _SPEAKS + encode([*formats]))
 

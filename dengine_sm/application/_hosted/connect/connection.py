@@ -67,17 +67,17 @@ class _Base(BaseConnection, Generic[M]):
         if self._opener.is_readonly:
             return self._opener.reader()
         dispatcher = self._dispatcher()
-        if (hosting := dispatcher.hosting) is None or dispatcher.local is None:
+        if (worker := dispatcher.worker) is None or dispatcher.local is None:
             raise NotLocalError
-        if not hosting.has_looked.is_set():
+        if not worker.has_looked.is_set():
             return None
         self._metrics = dispatcher.router.local_queries.metrics
         return dispatcher.local
 
     async def _local_later(self, dispatcher: MachineDispatcher) -> LocalReader:
         """Return it when the election has looked for a host."""
-        assert dispatcher.hosting is not None and dispatcher.local is not None
-        await dispatcher.hosting.has_looked.wait()
+        assert dispatcher.worker is not None and dispatcher.local is not None
+        await dispatcher.worker.has_looked.wait()
         self._metrics = dispatcher.router.local_queries.metrics
         return dispatcher.local
 
@@ -96,7 +96,7 @@ class _Base(BaseConnection, Generic[M]):
             lambda state: self._result(call, _answer(state, query, ReadSet())),
         )
 
-    def _host_query(
+    def _forwarded_query(
         self, call: Query[M, P, R], args: Any, kwargs: Any, schema_error: Exception | None
     ) -> tuple[Query[M, P, R], tuple[bytes, Decode, Exception | None]]:
         """Return this class's method, and the arguments of `MachineRouter.query`."""
@@ -170,7 +170,7 @@ class Connection(_Base[M], BlockingBase):
                     return local.run(self._local_query(call, args, kwargs))
             except NotLocalError as exc:
                 schema_error = exc.schema_error
-            call, asked = self._host_query(call, args, kwargs, schema_error)
+            call, asked = self._forwarded_query(call, args, kwargs, schema_error)
             dispatcher = self._dispatcher()
             return self._answered(dispatcher, call, dispatcher.query(*asked))
 
@@ -196,9 +196,9 @@ class Connection(_Base[M], BlockingBase):
         except NotLocalError as exc:
             watch.schema_error = exc.schema_error
         dispatcher = self._dispatcher()
-        with closing(_HostWatch(self, dispatcher, watch)) as host:
+        with closing(_ForwardedWatch(self, dispatcher, watch)) as primary:
             while True:
-                result = dispatcher.run(host.next_change(), None)
+                result = dispatcher.run(primary.next_change(), None)
                 yield self._answered(dispatcher, watch.call, result)
 
 
@@ -221,7 +221,7 @@ class AsyncConnection(_Base[M], AsyncBase):
             return
         dispatcher = self._dispatcher()
         await dispatcher.run_async(dispatcher.router.wait_ready(), None)
-        if dispatcher.hosting and dispatcher.hosting.own.has_newer_code:
+        if dispatcher.worker and dispatcher.worker.own.has_newer_code:
             await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
 
     async def _local(self) -> LocalReader:
@@ -253,7 +253,7 @@ class AsyncConnection(_Base[M], AsyncBase):
                 return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
             except NotLocalError as exc:
                 schema_error = exc.schema_error
-            call, asked = self._host_query(call, args, kwargs, schema_error)
+            call, asked = self._forwarded_query(call, args, kwargs, schema_error)
             dispatcher = self._dispatcher()
             result = await dispatcher.run_async(dispatcher.router.query(*asked), self._timeout_s)
             return self._answered(dispatcher, call, result)
@@ -276,9 +276,9 @@ class AsyncConnection(_Base[M], AsyncBase):
         except NotLocalError as exc:
             watch.schema_error = exc.schema_error
         dispatcher = self._dispatcher()
-        with closing(_HostWatch(self, dispatcher, watch)) as host:
+        with closing(_ForwardedWatch(self, dispatcher, watch)) as primary:
             while True:
-                result = await dispatcher.run_async(host.next_change(), None)
+                result = await dispatcher.run_async(primary.next_change(), None)
                 yield self._answered(dispatcher, watch.call, result)
 
 
@@ -355,7 +355,7 @@ class _Watch(Generic[R]):
         return result != last
 
 
-class _HostWatch:
+class _ForwardedWatch:
     """Continues a watch in the process that runs the node."""
 
     def __init__(self, connection: _Base[Any], by: MachineDispatcher, watch: _Watch[Any]) -> None:
@@ -393,11 +393,7 @@ def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyRe
 
 def _check_newer_code(dispatcher: MachineDispatcher) -> None:
     """Raise now if this code cannot read the state, rather than at its first command."""
-    if (
-        dispatcher.local is not None
-        and dispatcher.hosting
-        and dispatcher.hosting.own.has_newer_code
-    ):
+    if dispatcher.local is not None and dispatcher.worker and dispatcher.worker.own.has_newer_code:
         try:
             dispatcher.local.run(lambda state: state.query(id, math.inf))
         except NotLocalError as exc:

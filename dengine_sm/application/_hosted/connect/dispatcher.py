@@ -47,25 +47,25 @@ class MachineDispatcher(Dispatcher):
 
     def _try_query(self, query: bytes) -> ApplyResult | None:
         """Ask a host with the same code over the command socket; None leaves it to the router."""
-        hosting = self.hosting
+        worker = self.worker
         # The router sends the first query, because it tells the election that there are any.
-        if hosting is None or not hosting.forwards_queries or self._is_closing:
+        if worker is None or not worker.forwards_queries or self._is_closing:
             return None
-        own, (known, takes_queries) = hosting.own, self._takes_queries
-        if (host := own.host) is not known:
-            takes_queries = host is not None and not own.has_other_code
-            self._takes_queries = host, takes_queries
+        own, (known, takes_queries) = worker.own, self._takes_queries
+        if (primary := own.primary) is not known:
+            takes_queries = primary is not None and not own.has_other_code
+            self._takes_queries = primary, takes_queries
         if not takes_queries or (socket := self.query_sockets.take()) is None:
             return None
         try:
             result = socket.send(query, is_query=True)
         except ProposalOutcomeUnknown as exc:
             if not isinstance(exc.__cause__, TimeoutError):  # it has stopped, or is of 0.4.0
-                self._takes_queries = host, False
+                self._takes_queries = primary, False
             return None
         finally:
             self.query_sockets.put_back(socket)
-        return result if hosting.own.host is host else None  # a successor may have other code
+        return result if worker.own.primary is primary else None  # a successor may have other code
 
     def _has_direct_calls(self) -> bool:
         is_running = self._blocked or (self.local and self.local.running)

@@ -35,7 +35,7 @@ from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._connect.calls.unreachable_log import add_cause
-from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Machine
@@ -43,8 +43,8 @@ from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLarg
 from dengine_sm.application._hosted.connect.follower_view import LogTail, TailedState
 from dengine_sm.application._hosted.connect.idle_watches import IdleWatches
 from dengine_sm.application._hosted.connect.log_follower import LogFollower
-from dengine_sm.application._hosted.connect.primary_link import HostLink, HostTail
-from dengine_sm.application._hosted.connect.read_cache import HostReplica, PastReplica, Replica
+from dengine_sm.application._hosted.connect.primary_link import PrimaryLink, PrimaryTail
+from dengine_sm.application._hosted.connect.read_cache import FedReadCache, PastReadCache, ReadCache
 from dengine_sm.application._hosted.connect.readonly_rows import RevokedError, open_readonly
 from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
 from dengine_sm.application._runtime.queries import ReadableState
@@ -63,13 +63,13 @@ from dengine_sm.errors import (
 from dengine_sm.log._embedded import SyncedEnd, Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._internal import machine_of
-from dengine_sm.node._process_notes import ReplicaWarning
+from dengine_sm.node._process_notes import ReadCacheWarning
 from dengine_sm.node._reads.reads import contained
 from dengine_sm.node._state.data_directory import stored_by
 
 T = TypeVar("T")
 
-REPLICA_BYTES = 64 << 20
+READ_CACHE_BYTES = 64 << 20
 _WARNED_SHARE, _CLEARED_SHARE = 0.75, 0.7
 """These differ, so that a state whose size wavers does not warn again and again."""
 _REMEDY = (
@@ -90,8 +90,8 @@ class LocalReader:
 
     Args:
         machine: the class.
-        directory: without `hosting`, it may be a backup.
-        hosting: None for a read-only connection.
+        directory: without `worker`, it may be a backup.
+        worker: None for a read-only connection.
         is_forced: keep a replica of any size where there is no other way.
         may_share: False if this process cannot open the storage.
         timeout_s: for a read barrier.
@@ -102,21 +102,21 @@ class LocalReader:
         self,
         machine: type[Machine],
         directory: Directory,
-        hosting: Hosting | None = None,
+        worker: WorkerState | None = None,
         *,
         is_forced: bool = True,
         may_share: bool = False,
         timeout_s: float,
         max_staleness_s: float,
     ) -> None:
-        self._machine, self._directory, self._hosting = machine, directory, hosting
+        self._machine, self._directory, self._worker = machine, directory, worker
         self._is_forced, self._may_share = is_forced, may_share
         self._max_staleness_s = max_staleness_s
-        self._link: HostLink | None = None
-        if hosting and not directory.has_own_log:
-            self._link = HostLink(hosting, timeout_s)
+        self._link: PrimaryLink | None = None
+        if worker and not directory.has_own_log:
+            self._link = PrimaryLink(worker, timeout_s)
         self._follower: LogFollower | None = None
-        if not (hosting or directory.has_own_log or directory.at):
+        if not (worker or directory.has_own_log or directory.at):
             self._follower = LogFollower(machine, directory.config, timeout_s)
         self._barriers = self._link or self._follower
         self._lock = threading.RLock()
@@ -129,7 +129,7 @@ class LocalReader:
         self.running: dict[object, None] = {}
         """The ids of the threads that run a query, and a token for each async query."""
         self._retry_s = 0.0
-        self._warning, self._is_warned = ReplicaWarning(directory.path), False
+        self._warning, self._is_warned = ReadCacheWarning(directory.path), False
         self._commit: Future[None] | None = None
         self.idle_watches = IdleWatches()
         self.is_closed = False
@@ -138,7 +138,7 @@ class LocalReader:
     @property
     def has_outgrown(self) -> bool:
         """Whether the host answers all queries, for as long as this process does not host."""
-        return self._retry_s == math.inf and not (self._hosting and self._hosting.node)
+        return self._retry_s == math.inf and not (self._worker and self._worker.node)
 
     def run(self, query: Callable[[ReadableState], T], since_s: float | None = None) -> T:
         """Call a function with the present state.
@@ -154,23 +154,23 @@ class LocalReader:
         return copy_context().run(self._run, since_s, time.monotonic(), query)
 
     def _run(self, since_s: float | None, began_s: float, query: Callable[[ReadableState], T]) -> T:
-        hosting, attempts, thread = self._hosting, _ATTEMPTS, threading.get_ident()
+        worker, attempts, thread = self._worker, _ATTEMPTS, threading.get_ident()
         since_s = began_s - self._max_staleness_s if since_s is None else since_s
         now_ms = at.time_ms or 0 if (at := self._directory.at) else self._directory.clock.wall_ms()
         PRESENT.set((now_ms, 0))
         try:
             self.running[thread] = None
             while True:
-                source, own = self._source, hosting and hosting.node and machine_of(hosting.node)
+                source, own = self._source, worker and worker.node and machine_of(worker.node)
                 try:
-                    if hosting and hosting.own.failure:
+                    if worker and worker.own.failure:
                         raise NotLocalError
                     if (barriers := self._barriers) is not None:
                         if not own and time.monotonic() < self._retry_s:
                             raise NotLocalError  # before the barrier, which the host would repeat
                         barriers.refresh(since_s, began_s)
                         # The barrier may have waited until this process took over.
-                        own = own or (hosting and hosting.node and machine_of(hosting.node))
+                        own = own or (worker and worker.node and machine_of(worker.node))
                     if source is None or (own and own is not source[0]):
                         self._open(own)
                         continue
@@ -179,7 +179,7 @@ class LocalReader:
                 except Exception as exc:
                     raise_interruption(exc)
                     attempts -= 1
-                    if hosting is not None:
+                    if worker is not None:
                         add_cause(exc, self._directory)
                         self._recover(exc, source, attempts)
                     elif source and isinstance(source[0], SharedRows):
@@ -200,7 +200,7 @@ class LocalReader:
         run = partial(self._run, since_s, time.monotonic())
         self.running[token := object()] = None
         try:
-            async with asyncio.timeout(timeout_s if self._hosting else None):
+            async with asyncio.timeout(timeout_s if self._worker else None):
                 return await self._threads.run(partial(copy_context().run, contained, run, query))
         except TimeoutError:
             add_cause(error := too_late(timeout_s, False), self._directory)
@@ -245,7 +245,7 @@ class LocalReader:
         with self._lock:
             if (source := self._source) is not None and (not own or own is source[0]):
                 return
-            if self._hosting and self.is_closed:
+            if self._worker and self.is_closed:
                 raise ClientError("the connection was closed", code="CLOSED")
             if not own and time.monotonic() < self._retry_s:
                 raise NotLocalError
@@ -264,10 +264,10 @@ class LocalReader:
             )
             return lambda: state
         if self._directory.at or self._directory.read_backup:
-            return PastReplica(machine, self._directory).current
+            return PastReadCache(machine, self._directory).current
         if self._follower is not None:
             return self._follower.current
-        if self._hosting is None:
+        if self._worker is None:
             return self._choose_readonly()
         if not (backend := stored_by(path)):
             raise NotLocalError  # the first host is starting
@@ -281,23 +281,23 @@ class LocalReader:
                 return lambda: state
         if ON in backend and not self._is_forced:
             raise ConfigError(f"this process has no shared reader for {backend!r}")
-        max_bytes = math.inf if self._is_forced else REPLICA_BYTES
+        max_bytes = math.inf if self._is_forced else READ_CACHE_BYTES
         if self._link is not None:
-            replica: Replica = HostReplica(machine, path, max_bytes, self._link)
+            cache: ReadCache = FedReadCache(machine, path, max_bytes, self._link)
         else:
-            replica = Replica(machine, path, max_bytes)
-        return replica.current if self._is_forced else partial(self._current_of, replica)
+            cache = ReadCache(machine, path, max_bytes)
+        return cache.current if self._is_forced else partial(self._current_of, cache)
 
     def _choose_readonly(self) -> Callable[[], ReadableState]:
         if self._may_share and (opened := open_readonly(self._machine, self._directory)):
             self._has_shared, (self.shared, state) = True, opened
             return lambda: state
-        return Replica(self._machine, self._directory.path).current
+        return ReadCache(self._machine, self._directory.path).current
 
-    def _current_of(self, replica: Replica) -> ReadableState:
+    def _current_of(self, cache: ReadCache) -> ReadableState:
         """Return the state of a replica with a limit, and warn if it comes close to that."""
-        state = replica.current()
-        share = replica.size_bytes / REPLICA_BYTES
+        state = cache.current()
+        share = cache.size_bytes / READ_CACHE_BYTES
         if share < _CLEARED_SHARE if self._is_warned else share >= _WARNED_SHARE:
             with self._lock:
                 if self._source is None or self._retry_s == math.inf:
@@ -311,7 +311,7 @@ class LocalReader:
     def _warn(self, extent: str, effect: str) -> None:
         """Warn in the log and in the node's status; the lock is held."""
         text = (
-            f"the state {extent} the {REPLICA_BYTES / (1 << 20):.3g} MiB of this worker's read "
+            f"the state {extent} the {READ_CACHE_BYTES / (1 << 20):.3g} MiB of this worker's read "
             f"cache (replica). {effect} in the primary worker: more slowly, and without the "
             f"caller's context variables. {_REMEDY}"
         )
@@ -326,7 +326,7 @@ class LocalReader:
 
     def _tail(self, last: LogId) -> LogTail:
         if self._link is not None:
-            return HostTail(self._link, last.index)
+            return PrimaryTail(self._link, last.index)
         return Tail(self._directory.path / "log", last, has_node=True)
 
     def invalidate(self) -> None:

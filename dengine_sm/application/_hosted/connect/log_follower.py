@@ -80,7 +80,7 @@ class LogFollower:
         return self._application.state
 
     def refresh(self, since_s: float, began_s: float) -> None:
-        """Apply what was committed before a barrier; see `HostLink.refresh`."""
+        """Apply what was committed before a barrier; see `PrimaryLink.refresh`."""
         if self._barrier_s <= since_s:
             with self._lock:
                 if self._barrier_s <= since_s:

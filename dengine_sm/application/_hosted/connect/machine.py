@@ -21,7 +21,7 @@ from dengine_sm.application._model.schema_agreement import offer_of
 # Methods import the rest when a connection opens, so that a program's own import stays fast.
 if TYPE_CHECKING:
     from dengine_sm._connect.calls.dispatcher import Dispatcher
-    from dengine_sm._connect.election.worker import Hosting
+    from dengine_sm._connect.election.worker import WorkerState
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
@@ -32,8 +32,8 @@ _NO_KEYWORD = (
 
 
 @attrs.frozen
-class HostedMachine:
-    """The `Hosted` of a `Machine` class."""
+class TypedMachine:
+    """The `Connectable` of a `Machine` class."""
 
     cls: type[Machine]
 
@@ -67,7 +67,7 @@ class HostedMachine:
         return kind(self.cls, Opener(self, settings), settings.timeout_s)
 
     def reader(
-        self, settings: Settings, directory: Directory, hosting: Hosting | None, may_share: bool
+        self, settings: Settings, directory: Directory, worker: WorkerState | None, may_share: bool
     ) -> LocalReader | None:
         """Return what runs queries in the caller's thread; None if the node answers them all."""
         from dengine_sm.application._hosted.connect.local_reads import LocalReader
@@ -77,7 +77,7 @@ class HostedMachine:
         return LocalReader(
             self.cls,
             directory,
-            hosting,
+            worker,
             is_forced=settings.is_readonly or bool(settings.local_queries),
             may_share=may_share,
             timeout_s=settings.timeout_s,
@@ -85,17 +85,21 @@ class HostedMachine:
         )
 
     def dispatcher(
-        self, settings: Settings, client: Client, hosting: Hosting | None, local: LocalReader | None
+        self,
+        settings: Settings,
+        client: Client,
+        worker: WorkerState | None,
+        local: LocalReader | None,
     ) -> Dispatcher:
         """Start the background thread of a connection."""
         from dengine_sm._connect.election.loop import ElectionLoop
         from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
-        from dengine_sm.application._hosted.connect.primary_part import MachineHostPart
+        from dengine_sm.application._hosted.connect.primary_part import MachinePrimaryPart
         from dengine_sm.application._hosted.connect.router import MachineRouter
         from dengine_sm.application._hosted.connect.sender import MachineSender
 
         election = None
-        if hosting is not None:
-            part = MachineHostPart(self.cls, hosting, local)
-            election = ElectionLoop(hosting, part, settings.service_context(hosting.directory))
+        if worker is not None:
+            part = MachinePrimaryPart(self.cls, worker, local)
+            election = ElectionLoop(worker, part, settings.service_context(worker.directory))
         return MachineDispatcher(MachineRouter(MachineSender(client, election)), local)

@@ -25,7 +25,7 @@ from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 from dengine_sm._base.service_decimals import service_context
 from dengine_sm._base.threads import in_daemon
-from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._deploy.dry_run import rounds
@@ -53,13 +53,15 @@ class Preparation:
 
     Args:
         machine: the class of this process.
-        hosting: of this process.
+        worker: of this process.
         local: the connection's reader, if it has one.
     """
 
-    def __init__(self, machine: type[Machine], hosting: Hosting, local: LocalReader | None) -> None:
-        self._machine, self._hosting, self._local = machine, hosting, local
-        self._path = hosting.directory.socket.parent / "preparing"
+    def __init__(
+        self, machine: type[Machine], worker: WorkerState, local: LocalReader | None
+    ) -> None:
+        self._machine, self._worker, self._local = machine, worker, local
+        self._path = worker.directory.socket.parent / "preparing"
         self._lock: io.FileIO | None = None
         self._reader: LocalReader | None = None
         """Unless it is the connection's."""
@@ -115,7 +117,7 @@ class Preparation:
     async def _run(
         self, builder: Callable[[], NodeBuilder], on_done: Callable[[Exception | None], None]
     ) -> None:
-        directory, note = self._hosting.directory, CheckNote(self._hosting.directory.path)
+        directory, note = self._worker.directory, CheckNote(self._worker.directory.path)
         try:
             sample = cast("Application", builder().source().sample())
             head_start = HeadStart(self._machine, sample.state.limits)
@@ -141,14 +143,14 @@ class Preparation:
 
     def _choose_reader(self) -> LocalReader:
         """Share the connection's reader if that is on the node's files, or else make one."""
-        hosting = self._hosting
+        worker = self._worker
         if self._local is not None and self._local.shared is not None:
             return self._local
         self._reader = LocalReader(
             self._machine,
-            hosting.directory,
-            hosting,
-            is_forced=ON not in stored_by(hosting.directory.path),  # no copy of a state on disk
+            worker.directory,
+            worker,
+            is_forced=ON not in stored_by(worker.directory.path),  # no copy of a state on disk
             may_share=True,
             timeout_s=_ANSWER_S,
             max_staleness_s=0,
@@ -161,7 +163,7 @@ class Preparation:
                 return
             following.start()
             try:
-                head_start.check(copy, self._hosting.membership.declarations(), self._report)
+                head_start.check(copy, self._worker.membership.declarations(), self._report)
                 self._head_start = head_start
             except (SchemaError, ConversionFailed) as exc:
                 self._refusal = exc

@@ -11,7 +11,7 @@ from typing import Any
 
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.calls.command_socket import CommandClient
-from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError
 from dengine_sm.application._hosted.connect.feed import WAIT_S, Request
 from dengine_sm.entries import EntryBlock
@@ -21,16 +21,16 @@ from dengine_sm.log.contract import PurgedError
 _PAUSE_S = 0.02
 
 
-class HostLink:
+class PrimaryLink:
     """Tracks how far a connection's queries must see; any thread may use it.
 
     Args:
-        hosting: knows whether there is a primary worker, which may be this one.
+        worker: knows whether there is a primary worker, which may be this one.
         timeout_s: for a request, including the wait for a takeover.
     """
 
-    def __init__(self, hosting: Hosting, timeout_s: float) -> None:
-        self._hosting, self._timeout_s = hosting, timeout_s
+    def __init__(self, worker: WorkerState, timeout_s: float) -> None:
+        self._worker, self._timeout_s = worker, timeout_s
         self._client, self._watching = self._new_client(), self._new_client()
         self._lock = threading.RLock()
         self.position: tuple[int, bytes] = (0, b"")
@@ -43,7 +43,7 @@ class HostLink:
         self._is_closed = False
 
     def _new_client(self) -> CommandClient:
-        return CommandClient(str(self._hosting.directory.feed_socket), self._timeout_s)
+        return CommandClient(str(self._worker.directory.feed_socket), self._timeout_s)
 
     def close(self) -> None:
         """Disconnect; requests that wait for a primary worker fail."""
@@ -128,21 +128,21 @@ class HostLink:
             NotLocalError: the primary worker has no feed, or this one has failed to start a node.
             ClientError: the time is over, or the connection was closed.
         """
-        hosting, reason, code = self._hosting, "", "DEADLINE_EXCEEDED"
+        worker, reason, code = self._worker, "", "DEADLINE_EXCEEDED"
         while (left_s := began_s + self._timeout_s - time.monotonic()) > 0:
             if self._is_closed:
                 raise ClientError("the connection was closed", code="CLOSED")
-            if (host := hosting.node or hosting.other_host) is None:
-                if hosting.own.failure:
+            if (primary := worker.node or worker.other_primary) is None:
+                if worker.own.failure:
                     raise NotLocalError
-                reason, code = f": {hosting.obstacle}", "UNAVAILABLE"
+                reason, code = f": {worker.obstacle}", "UNAVAILABLE"
             else:
                 try:
                     with suppress(NotLocalError):  # the connection may be to an earlier host
                         return _exchange(client, kind, number, left_s)
                     return _exchange(client, kind, number, left_s)
                 except NotLocalError:
-                    if host is hosting.other_host:
+                    if primary is worker.other_primary:
                         raise
                 except ProposalOutcomeUnknown as exc:
                     if not isinstance(exc.__cause__, TimeoutError):
@@ -159,7 +159,7 @@ def _exchange(client: CommandClient, kind: Request, number: float, timeout_s: fl
     return decode(answer.value or b"")
 
 
-class HostTail:
+class PrimaryTail:
     """Follows the log through the primary worker, as a `Tail` does through files.
 
     Args:
@@ -167,7 +167,7 @@ class HostTail:
         index: of the entry after which reading begins.
     """
 
-    def __init__(self, link: HostLink, index: int) -> None:
+    def __init__(self, link: PrimaryLink, index: int) -> None:
         self._link, self.index = link, index
 
     def has_news(self) -> bool:

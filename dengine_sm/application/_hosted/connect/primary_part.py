@@ -6,7 +6,7 @@ from functools import partial
 
 import attrs
 
-from dengine_sm._connect.election.worker import Hosting
+from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.primary.machine_part import Sockets
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
@@ -24,11 +24,11 @@ from dengine_sm.node._state.data_directory import stored_by
 
 
 @attrs.frozen
-class MachineHostPart:
-    """The `HostPart` of one open connection."""
+class MachinePrimaryPart:
+    """The `PrimaryPart` of one open connection."""
 
     _machine: type[Machine]
-    _hosting: Hosting
+    _worker: WorkerState
     _reader: LocalReader | None
     """Runs the local queries of that connection."""
 
@@ -59,7 +59,7 @@ class MachineHostPart:
 
     def deploy_check(self) -> Preparation:
         """Return a new check of its deploy."""
-        return Preparation(self._machine, self._hosting, self._reader)
+        return Preparation(self._machine, self._worker, self._reader)
 
     def head_start(self) -> HeadStart | None:
         """Return the check of the deploy that local queries have made, if any."""

@@ -28,7 +28,7 @@ from dengine_sm.application import Application, Machine
 from dengine_sm.application._hosted.connect.errors import TooLargeError
 from dengine_sm.application._hosted.connect.follower_view import LogTail
 from dengine_sm.application._hosted.connect.key_rows import KeyRows
-from dengine_sm.application._hosted.connect.primary_link import HostLink, HostTail
+from dengine_sm.application._hosted.connect.primary_link import PrimaryLink, PrimaryTail
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
@@ -107,7 +107,7 @@ def replayed(
     return application
 
 
-class Replica:
+class ReadCache:
     """Loads the state at its first use, and then follows the log. Any thread may use it.
 
     Args:
@@ -180,11 +180,11 @@ class Replica:
             return application, tail
 
 
-class HostReplica(Replica):
+class FedReadCache(ReadCache):
     """A replica that the hosting process fills; it reaches at least the link's position."""
 
     def __init__(
-        self, machine: type[Machine], path: Path, max_bytes: float, link: HostLink
+        self, machine: type[Machine], path: Path, max_bytes: float, link: PrimaryLink
     ) -> None:
         super().__init__(machine, path, max_bytes)
         self._link = link
@@ -207,12 +207,12 @@ class HostReplica(Replica):
             state.store.write(rows)
         state.reload()
         # This also moves the link's position up to the rows.
-        tail = HostTail(self._link, state.progress.index)
+        tail = PrimaryTail(self._link, state.progress.index)
         replay(application, None, tail.read())
         return application, tail
 
 
-class PastReplica(Replica):
+class PastReadCache(ReadCache):
     """A replica that stays at a point in time, or at the end that a continuous backup had."""
 
     def __init__(self, machine: type[Machine], directory: Directory) -> None:

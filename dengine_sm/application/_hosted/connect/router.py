@@ -37,20 +37,20 @@ class MachineRouter(Router):
     def start(self) -> None:
         """Start as a `Router` does, and report the local queries from now on."""
         super().start()
-        if self.hosting is not None:
+        if self.worker is not None:
             self._reporting = asyncio.create_task(self.local_queries.run())
 
     def prepare_close(self) -> None:
         """Abandon the check of a deploy, unless a call waits for it."""
-        if self.hosting is not None and not self.has_calls:
-            self.hosting.end_preparation()
+        if self.worker is not None and not self.has_calls:
+            self.worker.end_preparation()
 
     async def _disconnect(self) -> None:
         for watch in [*self._watches]:  # otherwise the loop's end closes them in any order
             with suppress(RuntimeError):  # a caller waits in it, and is cancelled later
                 await watch.aclose()
         if self._reporting is not None:
-            if self.hosting and self.hosting.own.host:  # the counts of its own node end here
+            if self.worker and self.worker.own.primary:  # the counts of its own node end here
                 await self.local_queries.report_last()
             self._reporting.cancel()
         await close_sessions(self.client, self.queue.session_ids)
@@ -86,24 +86,24 @@ class MachineRouter(Router):
         schema_error: Exception | None,
     ) -> ApplyResult:
         """Send a query to the host; take over only if this process's code could do better."""
-        if (hosting := self.hosting) is None:
+        if (worker := self.worker) is None:
             return await ask()
         # The host serves older code. Newer code has to learn that it could not start.
-        if schema_error and hosting.own.has_newer_code:
+        if schema_error and worker.own.has_newer_code:
             raise schema_error
-        hosting.report_call(Happened.QUERY_FORWARDED)
-        hosting.forwards_queries = True
-        hosting.report(Happened.HOST_ANSWERS)
+        worker.report_call(Happened.QUERY_FORWARDED)
+        worker.forwards_queries = True
+        worker.report(Happened.PRIMARY_ANSWERS)
         try:
             result = await ask()
         except ArgumentRefusedError:
             raise  # the service's rules apply to a script that only reads
         except ClientError as exc:
-            if exc.code == "INVALID_ARGUMENT" and hosting.own.has_other_code:
-                hosting.report_call(Happened.OWN_CODE_NEEDED)
+            if exc.code == "INVALID_ARGUMENT" and worker.own.has_other_code:
+                worker.report_call(Happened.OWN_CODE_NEEDED)
             raise
-        if hosting.own.has_newer_code and not _is_readable(result, decode):
-            hosting.report_call(Happened.OWN_CODE_NEEDED)
+        if worker.own.has_newer_code and not _is_readable(result, decode):
+            worker.report_call(Happened.OWN_CODE_NEEDED)
         return result
 
     async def watch(

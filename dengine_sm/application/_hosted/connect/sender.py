@@ -33,10 +33,10 @@ class MachineSender(Sender):
     def route(self, calls: Sequence[Call]) -> Node | None:
         """Find the node as a `Sender` does, and claim it if the commands need this code."""
         node = super().route(calls)
-        if (hosting := self.hosting) is None:
+        if (worker := self.worker) is None:
             return None
         if node is None and not all(call.is_task for call in calls):
-            hosting.report_call(Happened.OWN_CODE_NEEDED)
+            worker.report_call(Happened.OWN_CODE_NEEDED)
         for call in cast("Sequence[MachineCall]", calls):
             call.version = call.own_version
             # A script runs the service's tasks while it is the primary worker. The calls of those
@@ -44,16 +44,16 @@ class MachineSender(Sender):
             if (
                 node
                 and call.is_task
-                and hosting.report(Happened.DEPLOY_POSSIBLE) is not Action.DEPLOY
+                and worker.report(Happened.DEPLOY_POSSIBLE) is not Action.DEPLOY
             ):
                 call.version = min(call.version, node.machine_class.version)
         return node
 
     def may_send_directly(self, primary: CodeFingerprint) -> bool:
         """Tell whether the election knows already that this process sends commands."""
-        assert self.hosting is not None
-        gives_way = self.hosting.own.code.gives_way == GivesWay.AWAITS_DEPLOY
-        return self.hosting.membership.has_commanded and not gives_way
+        assert self.worker is not None
+        gives_way = self.worker.own.code.gives_way == GivesWay.AWAITS_DEPLOY
+        return self.worker.membership.has_commanded and not gives_way
 
     async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
         """Commit the commands that open sessions in the machine's state."""
