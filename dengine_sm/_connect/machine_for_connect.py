@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import decimal
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import attrs
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.calls.dispatcher import Dispatcher
+    from dengine_sm._connect.calls.dispatcher import Dispatcher, Reader
     from dengine_sm._connect.election.fingerprint import Description
     from dengine_sm._connect.election.worker import WorkerState
     from dengine_sm._connect.target import Directory
-    from dengine_sm.application._hosted.connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
 
@@ -62,14 +61,10 @@ class Connectable(Protocol):
 
     def reader(
         self, settings: Settings, directory: Directory, worker: WorkerState | None, may_share: bool
-    ) -> LocalReader | None:
+    ) -> Reader | None:
         """Return what runs queries in the caller's thread; None if the node answers them all."""
 
     def dispatcher(
-        self,
-        settings: Settings,
-        client: Client,
-        worker: WorkerState | None,
-        local: LocalReader | None,
+        self, settings: Settings, client: Client, worker: WorkerState | None, local: Any
     ) -> Dispatcher:
         """Start the background thread of a connection; `worker` is None for servers."""

@@ -7,7 +7,7 @@ import queue
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from dengine_sm._base.loop_thread import LoopThread, limit_of, too_late
 from dengine_sm._connect.calls.call import Call
@@ -18,14 +18,32 @@ from dengine_sm._connect.calls.waiters import Deadlines
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError
 
-if TYPE_CHECKING:
-    from dengine_sm.application._hosted.connect.local_reads import LocalReader
-
 T = TypeVar("T")
 
 _INTERRUPTED_S = 3.0
 _QUERY_SOCKETS = 32
 """This many queries use the command socket at a time. Further queries go through the router."""
+
+
+class Reader(Protocol):
+    """Runs queries in the caller's process. These members serve a fork and a close."""
+
+    running: dict[object, None]
+    """The ids of the threads that run a query, and a token for each async query."""
+
+    @property
+    def shared(self) -> object:
+        """The storage that the reader has opened beside the primary worker, or None."""
+
+    @property
+    def has_plugin_open(self) -> bool:
+        """Whether a storage library has files open, which a forked child cannot open again."""
+
+    def release(self) -> None:
+        """Close the storage; the next query opens it again."""
+
+    def close(self) -> None:
+        """Close the storage for good, and end the watches."""
 
 
 class Dispatcher(LoopThread):
@@ -36,7 +54,7 @@ class Dispatcher(LoopThread):
         local: runs queries in the caller's thread; None if the node answers all queries.
     """
 
-    def __init__(self, router: Router, local: LocalReader | None) -> None:
+    def __init__(self, router: Router, local: Reader | None) -> None:
         super().__init__("the connection was closed")
         self.router, self.worker, self.local = router, router.worker, local
         self._directory = self.worker.directory if self.worker else None

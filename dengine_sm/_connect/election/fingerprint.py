@@ -15,6 +15,8 @@ from dengine_sm._connect.target import Directory
 CLASS = loaded_code.CLASS
 FORMAT = "<format>"
 """The key of a custom machine's `snapshot_format` in `CodeFingerprint.modules`."""
+Declarations = frozenset[tuple[str, str, bool]]
+"""The indexes that a class declares: the names of the table and the index, and if it is unique."""
 
 
 @attrs.frozen(kw_only=True)
@@ -36,7 +38,7 @@ class Description:
     programs: list[str] = attrs.field(factory=list)
     """See `loaded_code.program_names`."""
     schedules: dict[str, str] = attrs.field(factory=dict)
-    indexes: frozenset[tuple[str, str, bool]] = frozenset()
+    indexes: Declarations = frozenset()
     marks: dict[str, str] = attrs.field(factory=dict)
     """Further items of `CodeFingerprint.modules`."""
     options: str = attrs.field(default="", repr=False)

@@ -10,11 +10,8 @@ from contextlib import suppress
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 from zipimport import zipimporter
-
-if TYPE_CHECKING:
-    from dengine_sm.application._model.definition import MachineClass
 
 MAIN = ("__main__", "__mp_main__")
 CLASS = "<class>"
@@ -88,7 +85,7 @@ def _executable_digest() -> bytes:
     return sha256(Path(sys.executable).read_bytes()).digest()
 
 
-def program_names(machine: MachineClass) -> list[str]:
+def program_names(machine: type[Any]) -> list[str]:
     """Name this process's script with its class, and with each earlier version of that class.
 
     The folder and the arguments are left out, since a deploy may change them. An interactive

@@ -16,13 +16,13 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import attrs
 
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import is_daemonic, lock
-from dengine_sm._connect.election.fingerprint import CLASS, Description
+from dengine_sm._connect.election.fingerprint import CLASS, Declarations, Description
 from dengine_sm._connect.election.inferred_service import Process, Service, ServiceRank
 from dengine_sm._connect.election.loaded_code import differences
 from dengine_sm._connect.election.rules import Candidate
@@ -30,9 +30,6 @@ from dengine_sm._connect.target import Directory
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import StorageError
 from dengine_sm.files import is_full_disk, storage_errors
-
-if TYPE_CHECKING:
-    from dengine_sm.application._model.migration import Declarations
 
 _PREFIX = "process-"
 _HAS_COMMANDED = b"!"

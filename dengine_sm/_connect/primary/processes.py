@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import logging
 import math
-from typing import TYPE_CHECKING
 
 import attrs
 
-from dengine_sm._connect.election.inferred_service import Process, ServiceRank
+from dengine_sm._connect.election.inferred_service import Process, Service, ServiceRank
 from dengine_sm._connect.election.rules import Action, Failed, Happened
 from dengine_sm._connect.election.worker import WorkerState
-
-if TYPE_CHECKING:
-    from dengine_sm.application._deploy.inferred_role import Claim
 
 _OUTRANKED_MS = 10_000
 """A reader leaves the node to the service only this often, because that may be unable to start."""
@@ -45,11 +41,11 @@ class LiveProcesses:
             self._worker.offer_retention(is_deploying=True)
         return deploys
 
-    def note_claim(self, claim: Claim) -> None:
+    def note_claim(self, rank: ServiceRank, service: Service, is_alone: bool) -> None:
         """Leave the node to a process that is the service, or that can become it."""
-        worker, rank, service = self._worker, claim.rank, claim.service
+        worker = self._worker
         self._membership.service = service
-        if rank is ServiceRank.SERVICE and claim.is_alone:
+        if rank is ServiceRank.SERVICE and is_alone:
             self._process = attrs.evolve(self._process, has_served=True)
         if rank is ServiceRank.SERVICE or worker.clock.boot_ms() < self.keeps_node_until_ms:
             return

@@ -38,7 +38,7 @@ class LocalProcesses(Protocol):
         """Return the other live processes that could become the primary worker."""
         ...
 
-    def note_claim(self, claim: Claim) -> None:
+    def note_claim(self, rank: ServiceRank, service: Service, is_alone: bool) -> None:
         """Learn the primary worker's service rank; it steps down for a process of higher rank."""
         ...
 
@@ -152,7 +152,7 @@ class Role:
         """Make a claim the present one, once it is committed or turns out to need no commit."""
         self.claimed = claim
         if self._processes is not None:
-            self._processes.note_claim(claim)
+            self._processes.note_claim(claim.rank, claim.service, claim.is_alone)
 
     def warn_of_jobs(self) -> None:
         """Warn that timers and tasks wait, if this node only reads and no service is live."""

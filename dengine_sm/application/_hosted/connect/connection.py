@@ -52,6 +52,9 @@ class _Base(BaseConnection, Generic[M]):
 
         def _dispatcher(self) -> MachineDispatcher: ...
 
+    def _reader(self) -> LocalReader:
+        return self._opener.reader()  # type: ignore[return-value]  # `TypedMachine` has made it
+
     def _command(
         self, call: Command[Any, Any, Any], args: Any, kwargs: Any, key: str
     ) -> MachineCall:
@@ -65,7 +68,7 @@ class _Base(BaseConnection, Generic[M]):
     def _local_at_once(self) -> LocalReader | None:
         """Return what runs local queries, or raise `NotLocalError`; None if it is too early."""
         if self._opener.is_readonly:
-            return self._opener.reader()
+            return self._reader()
         dispatcher = self._dispatcher()
         if (worker := dispatcher.worker) is None or dispatcher.local is None:
             raise NotLocalError
@@ -128,7 +131,7 @@ class Connection(_Base[M], BlockingBase):
     def open(self) -> None:
         """Wait until there is a node to call; a client on a directory waits for the service."""
         if self._opener.is_readonly:
-            self._opener.reader().run(id)
+            self._reader().run(id)
             return
         dispatcher = self._dispatcher()
         dispatcher.run(dispatcher.router.wait_ready(), None)
@@ -217,7 +220,7 @@ class AsyncConnection(_Base[M], AsyncBase):
     async def open(self) -> None:
         """Wait until there is a node to call; see `Connection.open`."""
         if self._opener.is_readonly:
-            await self._opener.reader().run_async(id)
+            await self._reader().run_async(id)
             return
         dispatcher = self._dispatcher()
         await dispatcher.run_async(dispatcher.router.wait_ready(), None)

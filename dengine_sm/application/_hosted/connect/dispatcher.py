@@ -18,6 +18,7 @@ class MachineDispatcher(Dispatcher):
     """Sends blocking queries past the background thread where it can."""
 
     router: MachineRouter
+    local: LocalReader | None
 
     def __init__(self, router: MachineRouter, local: LocalReader | None) -> None:
         self._is_closing = False
