@@ -101,7 +101,7 @@ def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) 
                 break
         else:
             return
-    # Tasks make all further calls. Beside the first connection, theirs would not host the node.
+    # Tasks make all further calls. Beside the first connection, theirs would not run the node.
     awaited = connect_async(Store, where)
     with asyncio.Runner() as runner:
         runner.run(awaited.open())

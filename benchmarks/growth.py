@@ -129,7 +129,7 @@ def _serve(pipe: Pipe, where: str) -> None:
 
 @contextmanager
 def _service(where: str) -> Iterator[tuple[Pipe, int]]:
-    """Yield the pipe and the id of a process that hosts the node, and keeps inserting orders."""
+    """Yield the pipe and the id of a primary worker that keeps inserting orders."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
     process = context.Process(target=_serve, args=(theirs, where))
@@ -151,12 +151,12 @@ def _read_only(where: str) -> Cost:
         return time.perf_counter() - began_s, peak_mib()
 
 
-def _take_over(where: str, host_pid: int) -> Cost:
+def _take_over(where: str, primary_pid: int) -> Cost:
     with connect(Shop, where, timeout_s=_TIMEOUT_S) as shop:
         shop.execute(Shop.place, 0)
         began_s = time.perf_counter()
-        os.kill(host_pid, signal.SIGKILL)
-        while _is_running(host_pid):  # so that it cannot answer the next command
+        os.kill(primary_pid, signal.SIGKILL)
+        while _is_running(primary_pid):  # so that it cannot answer the next command
             time.sleep(0.001)
         shop.execute(Shop.place, 1)
         return time.perf_counter() - began_s, peak_mib()

@@ -2,8 +2,8 @@
 
     python benchmarks/idle.py [--connections 20] [--seconds 5] [--logs directory postgres]
 
-One process hosts all partitions, and a second one stands by. Each has sent a command and a query
-to each partition. Figures are for one connection; the CPU time is that of the whole process,
+One process runs the nodes of all partitions, and a second one stands by. Each has sent a command
+and a query to each partition. Figures are for one connection; the CPU time is the whole process's,
 divided by their number. The file imports no other benchmark, so `PYTHONPATH` can select another
 release. `postgres` needs PostgreSQL's programs.
 """

@@ -3,7 +3,7 @@
     python -m benchmarks replicas
     python -m benchmarks.replicas [--orders 200000] [--seconds 0.5] [--scratch DIR]
 
-Both hold the orders of `orm.py`, and the server syncs each commit. The first process hosts the
+Both hold the orders of `orm.py`, and the server syncs each commit. The first process runs the
 node, and the second is another worker on the same host. Needs the `bench` extra, and PostgreSQL's
 programs.
 """

@@ -29,7 +29,7 @@ class Stock(Machine, strict=True):
 with connect(Stock, "node.toml") as stock:
     print(stock.execute(Stock.add), flush=True)
     if sys.argv[1:]:
-        print("hosts" if "dengine_sm_sqlite" in sys.modules else "joins")
+        print("primary" if "dengine_sm_sqlite" in sys.modules else "joins")
         sys.exit()
     subprocess.run([*sys.orig_argv, "second"], check=True)
 print(status_page()[0], flush=True)

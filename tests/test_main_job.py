@@ -66,9 +66,9 @@ CONNECT = """
 from dengine_sm import CustomRejected, connect
 from tally import Tally
 
-with connect(Tally, "./data") as host, connect(Tally, "./data") as other:
-    host.execute(b"1")
-    print(int(other.execute(b"2")), int(host.query(b"")))
+with connect(Tally, "./data") as primary, connect(Tally, "./data") as other:
+    primary.execute(b"1")
+    print(int(other.execute(b"2")), int(primary.query(b"")))
     try:
         other.execute(b"x")
     except CustomRejected as rejection:

@@ -74,8 +74,8 @@ def write_and_delete(live, directory, cleared=9000):
 @pytest.mark.parametrize("backend", ENGINES)
 def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
     config = configured(tmp_path, backend)
-    with connect(SITE, config) as host, connect(SITE, config) as live:
-        host.execute(SITE.do, "pass")
+    with connect(SITE, config) as primary, connect(SITE, config) as live:
+        primary.execute(SITE.do, "pass")
         write_and_delete(live, tmp_path)
         (tmp_path / "before-recovery-1").mkdir()
         assert holders(tmp_path)
@@ -268,8 +268,8 @@ def test_an_idle_worker_closes_the_old_state(tmp_path, backend):
                 lines.append(str(one.readlink()))
         return [one for one in lines if str(tmp_path) in one and one.endswith("(deleted)")]
 
-    with connect(SITE, configured(tmp_path, backend)) as host:
-        host.execute(SITE.do, "pass")
+    with connect(SITE, configured(tmp_path, backend)) as primary:
+        primary.execute(SITE.do, "pass")
         code = "import sys, admin.test_purge as t; t.read_and_idle(*sys.argv[1:])"
         with python("-c", code, str(tmp_path), backend) as worker:
             assert worker.stdout.readline()

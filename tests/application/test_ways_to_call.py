@@ -269,7 +269,7 @@ async def doors(tmp_path):
         node = await enter(builder(Doors, tmp_path / "node").build())
         address = (await enter(NodeServer(node, listen="127.0.0.1:0"))).address
         client, session = await enter(Client(address)), await node.open_session()
-        host = await enter(connect_async(Doors, tmp_path / "host"))
+        primary = await enter(connect_async(Doors, tmp_path / "primary"))
         remote = await enter(connect_async(Doors, address))
         blocking = connect(Doors, address)
         stack.push_async_callback(asyncio.to_thread, blocking.close)
@@ -290,12 +290,12 @@ async def doors(tmp_path):
         async def bare(call, **kwargs):
             return getattr(Doors(), call.name)(**kwargs)
 
-        each = {"node": node, "client": client, "host": host, "remote": remote}
+        each = {"node": node, "client": client, "primary": primary, "remote": remote}
         both = {"bare": bare, "blocking client": in_thread(by_blocking_client)}
         commands = {name: one.execute for name, one in (each | {"session": session}).items()}
         commands |= {f"{name} with a key": keyed(one) for name, one in each.items()}
         queries = {name: one.query for name, one in each.items()}
-        watches = {"node": node.watch, "client": client.watch_query, "host": host.watch}
+        watches = {"node": node.watch, "client": client.watch_query, "primary": primary.watch}
         queries |= {f"watch of {name}": watched(one) for name, one in watches.items()}
         commands["blocking"], queries["blocking"] = map(
             in_thread, (blocking.execute, blocking.query)
@@ -380,7 +380,7 @@ async def test_programs_catch_what_they_caught(doors):
 
     for door in queries["node"], queries["bare"]:
         assert isinstance(await outcome_of(door, Doors.query_break, {"by": 0}), ZeroDivisionError)
-    for name in "client", "client with a key", "host", "remote":
+    for name in "client", "client with a key", "primary", "remote":
         error = await outcome_of(commands[name], Doors.command_take, {"order": INVALID})
         assert isinstance(error, ClientError) and error.code == "INVALID_ARGUMENT"
 

@@ -262,7 +262,7 @@ class Service:
         self.node = await self.start()
 
     async def restart(self):
-        """Do what the next worker does when the host of a directory stops."""
+        """Do what the next worker does when the primary worker of a directory stops."""
         await self.node.stop()
         self.node = await self.start(self.node.config.node.data_dir)
 

@@ -184,7 +184,7 @@ async def test_a_restart_on_the_same_directory_withdraws_the_closing_object():
         assert not closings()
 
 
-async def test_the_next_worker_of_a_killed_host_hands_over_what_that_has_not_shipped(clocks):
+async def test_the_next_worker_of_a_killed_primary_hands_over_what_that_has_not_shipped(clocks):
     clocks.pause_s = None
     await (old := node_on("old")).start()
     await count_up(old)

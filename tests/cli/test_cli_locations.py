@@ -30,11 +30,11 @@ from dengine_sm.files import DirectoryLock
 from dengine_sm.server import NodeServer
 
 SHOP = f"--machine {__name__}:Shop"
-DIRECTORIES = {"stopped", "hosted", "served", "config"}
+DIRECTORIES = {"stopped", "connected", "served", "config"}
 BACKUPS = {"continuous", "archive"}
 KINDS = {*DIRECTORIES, *BACKUPS, "log", "server"}
 WRITABLE = KINDS - BACKUPS
-LIVE = {"hosted", "served", "log", "server"}
+LIVE = {"connected", "served", "log", "server"}
 AT_REST = {"stopped", "config"}
 
 OF_KEYS = {
@@ -79,7 +79,7 @@ OF_AN_APPLICATION = {
     "snapshot": WRITABLE,
     "defrag": WRITABLE - {"log"},
     "purge --yes": WRITABLE,
-    "dashboard": {"stopped", "config", "hosted", "log"},
+    "dashboard": {"stopped", "config", "connected", "log"},
     f"run --listen 127.0.0.1:0 {SHOP}": AT_REST | {"log"},
 }
 """The kinds of `--target` on which each command works."""
@@ -154,7 +154,7 @@ def fill_shop(**options):
 def place_of(kind, stack, new_log, *options):
     """Offer the data in `data/` as a kind of location, and return that."""
     match kind:
-        case "hosted":
+        case "connected":
             stack.enter_context(connect(Shop, "data/"))
         case "served":
             stack.enter_context(serving(*options))
@@ -196,7 +196,7 @@ def check(words, works, kind):
     elif works:
         assert result.exit_code == 0, (words, result.output)
     elif "in use by another node" in result.stderr:
-        assert kind in ("hosted", "served"), (words, result.stderr)
+        assert kind in ("connected", "served"), (words, result.stderr)
         assert "dengine-sm restore" in result.stderr
     else:
         names = "data directory|URL of a log|continuous backup|backup file|a server"
@@ -217,7 +217,7 @@ def kinds(*usual, of=KINDS):
 
 
 @pytest.mark.slow
-@kinds("stopped", "served", "archive", of=KINDS - {"hosted"})  # `connect` hosts no keys
+@kinds("stopped", "served", "archive", of=KINDS - {"connected"})  # `connect` has no keys
 def test_a_command_for_keys_works_or_is_refused_by_name(kind, request):
     async def fill():
         async with NodeBuilder(config_of(Path("data"))).build() as node, NodeServer(node) as server:
@@ -234,7 +234,7 @@ def test_a_command_for_keys_works_or_is_refused_by_name(kind, request):
 
 
 @pytest.mark.slow
-@kinds("config", "hosted", "continuous", "log", "server")
+@kinds("config", "connected", "continuous", "log", "server")
 @pytest.mark.usefixtures("prompt_departures")
 def test_a_command_for_an_application_works_or_is_refused_by_name(kind, request):
     fill_shop()
@@ -252,7 +252,7 @@ def test_a_command_for_an_application_works_or_is_refused_by_name(kind, request)
 
 
 @pytest.mark.slow
-@kinds("stopped", "hosted", "archive", "log")
+@kinds("stopped", "connected", "archive", "log")
 def test_a_command_that_copies_works_or_is_refused_by_name(kind, new_log, monkeypatch):
     monkeypatch.setattr("dengine_sm._admin.move.OnServers.nodes", lambda _: [])
     fill_shop()

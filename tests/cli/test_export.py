@@ -220,7 +220,7 @@ def test_values_that_await_a_converter_need_the_code():
     assert dump("users", "--at", before, "--machine", "second.py:Site")[1]["value"]["age"] == 1
 
 
-def test_a_dump_without_code_equals_that_of_the_host():
+def test_a_dump_without_code_equals_that_of_the_primary_worker():
     machine = site(Site="tags: set[int]")
     with connect(machine, "./data") as service:
         service.execute(machine.do, "self.owner = self.users[1] = self.named['a'] = User('a')")

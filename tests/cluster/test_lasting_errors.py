@@ -72,9 +72,9 @@ async def test_an_awaited_call_and_a_reader_end_with_the_cause(url):
 
 @pytest.mark.exhaustive
 async def test_a_command_that_is_too_large_is_refused_alone(url):
-    host, worker = (connect_async(Sum, url(), timeout_s=NEVER_S) for _ in range(2))
-    async with host.serve(), worker.serve():
-        for one in host, worker:
+    primary, worker = (connect_async(Sum, url(), timeout_s=NEVER_S) for _ in range(2))
+    async with primary.serve(), worker.serve():
+        for one in primary, worker:
             calls = map(one.execute, [b"echo a", bytes(17 << 20), b"echo b"])
             before, error, after = await asyncio.gather(*calls, return_exceptions=True)
 
@@ -88,8 +88,8 @@ async def test_a_running_node_outlasts_a_rotation(log, url, machine, tmp_path):
         return any("auth" in noted_cause(one.parent).lower() for one in tmp_path.rglob("LOCK"))
 
     async with connect_async(machine, url(), timeout_s=NEVER_S).serve() as service:
-        hosting = service._dispatcher().worker
-        node = hosting.node
+        state = service._dispatcher().worker
+        node = state.node
         log.set_password("another")
         try:
             until(is_refused)
@@ -99,7 +99,7 @@ async def test_a_running_node_outlasts_a_rotation(log, url, machine, tmp_path):
             log.set_password("secret")
 
         assert int(await call) == 1
-        assert hosting.node is node
+        assert state.node is node
 
 
 @pytest.mark.exhaustive

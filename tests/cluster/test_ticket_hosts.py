@@ -154,7 +154,7 @@ def next_release(directory):
 
 
 def kill_workers(server):
-    """Kill both workers, one after the other. One of them hosts the node."""
+    """Kill both workers, one after the other. One of them is the primary worker."""
     for worker in [*server.workers()]:
         server.kill(worker)
         server.wait_for_workers()

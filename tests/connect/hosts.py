@@ -7,7 +7,7 @@ from support.polling import until
 from dengine_sm import ManualClock
 
 
-def hosting(connection):
+def worker_state(connection):
     return connection._opener.dispatcher().worker
 
 
@@ -28,7 +28,7 @@ def step(connection, seconds=0):
         one.clock.advance(seconds)
         return loop.step()
 
-    one, loop = hosting(connection), election(connection)
+    one, loop = worker_state(connection), election(connection)
     return connection._opener.dispatcher().run(advance())
 
 

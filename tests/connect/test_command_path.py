@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from connect.variants import HOLD, Counter, Worker, entered, gate
 from connect.variants import connecting as connecting
 from connect.variants import machine as machine
@@ -62,7 +62,7 @@ def test_concurrent_commands_keep_their_order_and_share_appends(workers, place):
         return await asyncio.gather(*(workers[place].adding(1) for _ in range(1500)))
 
     chunks = []
-    core_of(hosting(workers[0].connection).node).applier.on_applied = chunks.append
+    core_of(worker_state(workers[0].connection).node).applier.on_applied = chunks.append
 
     assert [*map(int, asyncio.run(add_all()))] == [*range(1, 1501)]
     assert len(chunks) < 300
@@ -77,7 +77,7 @@ def test_a_command_whose_answer_is_lost_commits_once(workers, monkeypatch, takes
     sent = after_next_send(monkeypatch, primary.close if takes_over else lambda: None)
 
     assert (other.add(5), other.total(), len(sent)) == (5, 5, 1)
-    assert bool(hosting(other.connection).node) == takes_over
+    assert bool(worker_state(other.connection).node) == takes_over
 
 
 def test_a_lost_answer_that_a_purge_has_erased_is_no_reason_to_repeat(
@@ -152,7 +152,7 @@ def test_an_interrupted_caller_keeps_its_session(workers, monkeypatch):
 @pytest.mark.parametrize("machine", [Counter])
 def test_a_close_releases_the_sessions_that_a_machine_stores(workers):
     primary, other = workers
-    evaluator = core_of(hosting(primary.connection).node).committer.evaluator
+    evaluator = core_of(worker_state(primary.connection).node).committer.evaluator
 
     assert len(evaluator._evaluation.sessions.table) == 1
     other.close()

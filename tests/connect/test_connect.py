@@ -169,7 +169,7 @@ def test_a_long_path_gets_a_private_socket(data: Path) -> None:
     assert os.listdir(data / ".connect") == []
 
 
-def test_the_server_of_a_config_moves_with_the_host(
+def test_the_server_of_a_config_moves_with_the_primary_worker(
     tmp_path: Path, data: Path, address: str
 ) -> None:
     file = tmp_path / "node.toml"
@@ -189,7 +189,7 @@ def test_the_server_of_a_config_moves_with_the_host(
 
 
 @pytest.mark.slow
-def test_the_command_line_reaches_the_host(data: Path) -> None:
+def test_the_command_line_reaches_the_primary_worker(data: Path) -> None:
     def first_line(*words: str) -> Any:
         command = [sys.executable, "-m", "dengine_sm.cli", *words, "--target", str(data)]
         done = subprocess.run(command, capture_output=True, text=True, check=True)
@@ -203,13 +203,13 @@ def test_the_command_line_reaches_the_host(data: Path) -> None:
 # Calls
 
 
-@pytest.mark.parametrize("is_host", [True, False])
-def test_results_and_errors_are_the_same_in_the_host_and_elsewhere(
-    data: Path, is_host: bool
+@pytest.mark.parametrize("is_primary", [True, False])
+def test_results_and_errors_are_the_same_in_the_primary_worker_and_elsewhere(
+    data: Path, is_primary: bool
 ) -> None:
     wrong: Any = "one"
-    with connect(Tickets, data) as host, connect(Tickets, data) as guest:
-        tickets = host if is_host else guest
+    with connect(Tickets, data) as primary, connect(Tickets, data) as guest:
+        tickets = primary if is_primary else guest
 
         assert [tickets.once("a").execute(Tickets.sell, 2) for _ in range(2)] == [2, 2]
         assert tickets.execute(Tickets.sell, count=1) == tickets.query(Tickets.total) == 3
@@ -290,7 +290,9 @@ async def test_watching_a_query_needs_a_login(data: Path) -> None:
 
 
 @pytest.mark.slow
-def test_no_command_is_lost_or_repeated_when_hosts_are_killed(start: Start, data: Path) -> None:
+def test_no_command_is_lost_or_repeated_when_primary_workers_are_killed(
+    start: Start, data: Path
+) -> None:
     tickets, results, is_over = connect(Tickets, data), [], False
 
     def sell(thread: int) -> None:
@@ -300,16 +302,16 @@ def test_no_command_is_lost_or_repeated_when_hosts_are_killed(start: Start, data
 
     workers = [start() for _ in range(3)]
     for worker in workers:  # all at once, in a new directory
-        worker.send("host")
+        worker.send("primary_pid")
     assert len({worker.receive() for worker in workers}) == 1
     with tickets, ThreadPoolExecutor(8) as pool:
         totals = tickets.watch(Tickets.total)
         assert next(totals) == 0
         selling = [pool.submit(sell, thread) for thread in range(8)]
         try:
-            while (host := tickets.execute(Tickets.host)) != os.getpid():
+            while (primary_pid := tickets.execute(Tickets.primary_pid)) != os.getpid():
                 next(totals)
-                next(worker for worker in workers if worker.pid == host).kill()
+                next(worker for worker in workers if worker.pid == primary_pid).kill()
         finally:
             is_over = True
         assert [one.result() for one in selling] == [None] * 8
@@ -321,12 +323,12 @@ def test_no_command_is_lost_or_repeated_when_hosts_are_killed(start: Start, data
 
 @pytest.mark.slow
 def test_timers_and_tasks_continue_without_a_call(start: Start, tmp_path: Path) -> None:
-    host, standby = start(), start()
+    primary, standby = start(), start()
     file, gate = tmp_path / "pid", tmp_path / "gate"
-    host.ask("remind", str(file), str(gate))
-    assert standby.ask("host") == host.pid
+    primary.ask("remind", str(file), str(gate))
+    assert standby.ask("primary_pid") == primary.pid
 
-    host.kill()
+    primary.kill()
     gate.touch()
     until(lambda: file.exists() and file.read_text())
 
@@ -340,7 +342,7 @@ def test_edited_code_takes_over_and_equal_code_does_not(start: Start) -> None:
     edited, equal = start("PRICE = 10", "PRICE = 12"), start("PRICE = 10", "PRICE = 12")
 
     assert [edited.ask("price"), old.ask("price")] == [12, 12]
-    assert equal.ask("host") == edited.pid
+    assert equal.ask("primary_pid") == edited.pid
 
 
 @pytest.mark.slow
@@ -355,7 +357,7 @@ def test_code_that_cannot_start_raises_and_the_old_code_continues(start: Start) 
 
 
 @pytest.mark.slow
-def test_a_host_closes_the_node_at_exit(start: Start, data: Path) -> None:
+def test_a_primary_worker_closes_the_node_at_exit(start: Start, data: Path) -> None:
     worker = start(stderr=subprocess.PIPE)
     worker.ask("sell", 1)
 
@@ -367,31 +369,31 @@ def test_a_host_closes_the_node_at_exit(start: Start, data: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_child_of_a_killed_host_holds_nobody_up(start: Start, data: Path) -> None:
+def test_a_child_of_a_killed_primary_worker_holds_nobody_up(start: Start, data: Path) -> None:
     reading, writing = os.pipe()
     with open(reading), open(writing, "w"):
-        host = start(pass_fds=[reading])
-        host.ask("sell", 1)
+        primary = start(pass_fds=[reading])
+        primary.ask("sell", 1)
         with connect(Tickets, data) as tickets:
             tickets.execute(Tickets.sell, 1)
-            host.ask("fork", reading)
+            primary.ask("fork", reading)
 
-            host.kill()
+            primary.kill()
 
             assert tickets.execute(Tickets.sell, 1) == 3
 
 
-def test_the_exit_of_a_child_leaves_the_host_running(start: Start, data: Path) -> None:
+def test_the_exit_of_a_child_leaves_the_primary_worker_running(start: Start, data: Path) -> None:
     reading, writing = os.pipe()
     with open(reading), open(writing, "w"):
-        host = start(pass_fds=[reading])
-        host.ask("sell", 1)
-        child = psutil.Process(host.ask("fork", reading))
+        primary = start(pass_fds=[reading])
+        primary.ask("sell", 1)
+        child = psutil.Process(primary.ask("fork", reading))
     until(lambda: child.status() == psutil.STATUS_ZOMBIE)
 
     with connect(Tickets, data) as tickets:
         assert tickets.execute(Tickets.sell, 1) == 2
-        assert tickets.execute(Tickets.host) == host.pid
+        assert tickets.execute(Tickets.primary_pid) == primary.pid
 
 
 def test_a_child_calls_its_parent_and_then_takes_over(data: Path) -> None:
@@ -400,7 +402,7 @@ def test_a_child_calls_its_parent_and_then_takes_over(data: Path) -> None:
 
     def work() -> None:
         for _ in range(2):
-            theirs.send((tickets.execute(Tickets.sell, 1), tickets.execute(Tickets.host)))
+            theirs.send((tickets.execute(Tickets.sell, 1), tickets.execute(Tickets.primary_pid)))
             theirs.recv()
 
     with ours, theirs:

@@ -15,7 +15,7 @@ import pytest
 from connect.custom_connections import data as data
 from connect.custom_connections import opened as opened
 from connect.custom_connections import where as where
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from support.polling import skip_time, until, until_async
 from support.sums import Sum
 from support.urls import url as url
@@ -64,7 +64,7 @@ def queue_of(connection):
     return connection._opener.dispatcher().router.queue
 
 
-@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize("caller", [0, 1], ids=["primary", "standby"])
 def test_a_blocking_query_times_out(data, gated, opened, monkeypatch, caller):
     monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 0)
     one = [opened(gated, data, timeout_s=0.1) for _ in range(2)][caller]
@@ -128,7 +128,7 @@ def test_a_connection_keeps_no_event_loop_alive(data):
 async def test_concurrent_commands_keep_their_order_and_share_appends(where):
     async with connect_async(Sum, where) as first, connect_async(Sum, where) as second:
         chunks = []
-        core_of(hosting(first).node).applier.on_applied = chunks.append
+        core_of(worker_state(first).node).applier.on_applied = chunks.append
         for base, one in ((0, first), (1500, second)):
             totals = await asyncio.gather(*(one.execute(b"add 1") for _ in range(1500)))
 
@@ -159,7 +159,7 @@ def test_a_query_sees_the_command_of_another_host(url, opened, monkeypatch, tmp_
         assert writer.execute(b"add 1") == readers[number % 2].query(b"total")
 
 
-@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize("caller", [0, 1], ids=["primary", "standby"])
 def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, opened, caller):
     class Damaged(Sum):
         def query(self, query):
@@ -169,7 +169,7 @@ def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, opened, 
 
     damaged, workers = None, [opened(Damaged, data), opened(Damaged, data)]
     assert workers[caller].execute(b"add 3") == workers[caller].query(b"total")
-    damaged = core_of(hosting(workers[0]).node).manager.machine
+    damaged = core_of(worker_state(workers[0]).node).manager.machine
 
     assert workers[caller].query(b"total") == b"3"
 
@@ -177,7 +177,7 @@ def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, opened, 
 @pytest.mark.slow
 def test_a_command_that_the_log_refuses_fails_alone(url, opened, monkeypatch):
     one = opened(Sum, url)
-    log, size = core_of(hosting(one).node).log, 1 << 20
+    log, size = core_of(worker_state(one).node).log, 1 << 20
 
     async def append(batch, usual=log.append):
         batch.fail(CommitLogError("no room")) if batch.size_bytes > size else await usual(batch)
@@ -193,7 +193,7 @@ def test_a_command_that_the_log_refuses_fails_alone(url, opened, monkeypatch):
     assert refused.exception().outcome_known
 
 
-@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize("caller", [0, 1], ids=["primary", "standby"])
 def test_closing_lets_a_query_finish(data, gated, opened, caller):
     one = [opened(gated, data) for _ in range(2)][caller]
     assert one.execute(b"add 0") == one.query(b"total")
@@ -207,7 +207,7 @@ def test_closing_lets_a_query_finish(data, gated, opened, caller):
     assert result.result() == b"0"
 
 
-@pytest.mark.parametrize("watcher", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize("watcher", [0, 1], ids=["primary", "standby"])
 @pytest.mark.parametrize(
     "where",
     ["data", pytest.param("url", marks=[pytest.mark.slow, pytest.mark.exhaustive])],
@@ -251,29 +251,31 @@ async def test_an_async_watch_ends_with_an_error_or_a_close(data):
     assert not one._opener.stays_open()
 
 
-def test_a_host_without_direct_queries_or_watches_still_serves(data, opened, monkeypatch):
+def test_a_primary_worker_without_direct_queries_or_watches_still_serves(data, opened, monkeypatch):
     async def refuse(*args):
         raise UnsupportedError("'Sum' is no Machine")
 
     monkeypatch.setattr(CustomServer, "_ask", CommandServer._ask)  # as in 0.5.0
     monkeypatch.setattr(Calls, "_watch_custom", refuse)
-    host, answers = opened(Sum, data), opened(Sum, data).watch(b"total")
+    primary, answers = opened(Sum, data), opened(Sum, data).watch(b"total")
     assert next(answers) == b"0"
     with ThreadPoolExecutor() as pool:
         changed = pool.submit(next, answers)
-        host.execute(b"add 2")
+        primary.execute(b"add 2")
 
     assert changed.result() == b"2"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("place", "may_host"), [("data", False), ("data", None), ("url", None)])
-async def test_calls_are_linearizable_through_kills_and_cancellations(request, place, may_host):
+@pytest.mark.parametrize(
+    ("place", "may_run_node"), [("data", False), ("data", None), ("url", None)]
+)
+async def test_calls_are_linearizable_through_kills_and_cancellations(request, place, may_run_node):
     """Each command adds 1, so a total names the place of its call among all."""
     where = request.getfixturevalue(place)
     draws, acknowledged, seen, cancelled = random.Random(64), [], [0], [0]
 
-    def start_host():
+    def start_primary():
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
         command = [sys.executable, "-m", "support.sums", where]
         child = subprocess.Popen(
@@ -308,9 +310,9 @@ async def test_calls_are_linearizable_through_kills_and_cancellations(request, p
 
     done, lock = threading.Event(), threading.Lock()
     with ExitStack() as stack:
-        host = start_host()
-        assert host.stdout.readline() == b"hosting\n"
-        options = {"host": may_host, "timeout_s": 120}
+        primary = start_primary()
+        assert primary.stdout.readline() == b"primary\n"
+        options = {"host": may_run_node, "timeout_s": 120}
         blocking = stack.enter_context(connect(Sum, where, **options))
         async with connect_async(Sum, where, **options) as one:
             callers = [asyncio.to_thread(block), asyncio.to_thread(block)]
@@ -319,9 +321,9 @@ async def test_calls_are_linearizable_through_kills_and_cancellations(request, p
                 for _ in range(2):
                     least = len(acknowledged) + 300
                     await until_async(lambda n=least: len(acknowledged) > n or calling.done())
-                    host.kill()
-                    if may_host is False:  # otherwise one of the two connections takes over
-                        host = start_host()
+                    primary.kill()
+                    if may_run_node is False:  # otherwise one of the two connections takes over
+                        primary = start_primary()
             finally:
                 done.set()
             await calling

@@ -13,7 +13,7 @@ from connect.custom_connections import configured
 from connect.custom_connections import data as data
 from connect.custom_connections import opened as opened
 from connect.custom_connections import where as where
-from connect.hosts import election, hosting, pause_of, step
+from connect.hosts import election, pause_of, step, worker_state
 from support.cli import cli
 from support.polling import until
 from support.sums import Hundreds, Sum
@@ -56,7 +56,7 @@ def installed(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(info.parent)
 
 
-def test_the_host_and_another_worker_get_the_same_answers(where, opened):
+def test_the_primary_worker_and_another_worker_get_the_same_answers(where, opened):
     for total, one in enumerate([opened(Sum, where), opened(Sum, where)], 1):
         assert one.execute(b"add 1") == one.query(b"total") == b"%d" % total
         assert [one.execute(b"echo"), one.execute(b"nothing")] == [b"", None]
@@ -93,7 +93,7 @@ def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, opened):
             return super().apply(command)
 
     one = opened(Slow, data)
-    core_of(hosting(one).node).applier.on_applied = lambda block: chunks.append(len(block))
+    core_of(worker_state(one).node).applier.on_applied = lambda block: chunks.append(len(block))
     with ThreadPoolExecutor(10) as pool:
         for calls in range(10):
             pool.submit(one.execute, b"add 1")
@@ -162,7 +162,7 @@ def test_backup_and_history_take_effect(data, tmp_path, opened):
         second.execute(b"add 2")
         first.close()
         second.execute(b"add 4")
-        assert core_of(hosting(second).node).role.history() == history
+        assert core_of(worker_state(second).node).role.history() == history
 
     cli("restore", backup, "--data-dir", restored)
 
@@ -170,20 +170,20 @@ def test_backup_and_history_take_effect(data, tmp_path, opened):
 
 
 @pytest.mark.slow
-def test_a_command_whose_host_is_killed_commits_once(where, opened):
+def test_a_command_whose_primary_worker_is_killed_commits_once(where, opened):
     with subprocess.Popen(
         [sys.executable, "-m", "support.sums", where],
         env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-    ) as host:
-        assert host.stdout.readline() == b"hosting\n"
+    ) as primary:
+        assert primary.stdout.readline() == b"primary\n"
         workers = [opened(Sum, where), opened(Sum, where)]
         commands = [b"add 1"] * 100 + [b"kill 1"] + [b"add 1"] * 99
         with ThreadPoolExecutor(20) as pool:
             totals = [*pool.map(lambda one, what: one.execute(what), workers * 100, commands)]
 
-    assert host.returncode == -signal.SIGKILL
+    assert primary.returncode == -signal.SIGKILL
     assert sorted(map(int, totals)) == [*range(1, 201)]
     assert workers[0].query(b"total") == b"200"
 
@@ -205,7 +205,7 @@ def test_a_lost_answer_is_looked_up_after_a_takeover(data, opened, monkeypatch, 
         with pytest.raises(ResultLostError):
             second.execute(b"echo " + bytes(2 << 20))
     assert second.execute(b"add 1") == second.query(b"total") == b"2"
-    assert hosting(second).node
+    assert worker_state(second).node
 
 
 @pytest.mark.slow
@@ -234,17 +234,17 @@ def test_an_older_worker_that_could_roll_back_waits_for_a_slow_newer_one(data, o
     first, slow, old = opened(Hundreds, data), opened(Hundreds, data), opened(Prepared, data)
     slow._opener.dispatcher().call_soon((release := threading.Event()).wait)
     first.close()
-    until(lambda: hosting(old).node or "higher version" in hosting(old).obstacle)
+    until(lambda: worker_state(old).node or "higher version" in worker_state(old).obstacle)
     release.set()
 
     assert old.query(b"code") == b"sum/2"
 
 
 def test_an_older_worker_leaves_a_newer_one_that_has_only_queried(data, opened):
-    node = hosting(new := opened(Hundreds, data)).node
+    node = worker_state(new := opened(Hundreds, data)).node
 
     assert opened(Sum, data).execute(b"add 0") == b"0"
-    assert hosting(new).node is node
+    assert worker_state(new).node is node
 
 
 def test_a_newer_script_with_host_false_sends_old_code_no_command(where, opened):
@@ -311,11 +311,12 @@ def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opene
     for one in workers:
         with pytest.raises(ClientError, match="Sum has raised ZeroDivisionError"):
             one.query(b"total")
-        assert not one._opener.dispatcher().run(election(one)._host())  # it starts no node
+        assert not one._opener.dispatcher().run(election(one)._run_node())  # it starts no node
     fixed = opened(Fixed, where)
-    until(lambda: "not stepped down" in hosting(workers[caller]).obstacle)  # it may be a script
+    # The new connection may be a script.
+    until(lambda: "not stepped down" in worker_state(workers[caller]).obstacle)
     assert fixed.execute(b"add 1") == b"8"
-    until(lambda: hosting(workers[caller]).own.primary)
+    until(lambda: worker_state(workers[caller]).own.primary)
     assert workers[caller].execute(b"add 1") == b"9"
 
 
@@ -325,7 +326,7 @@ def test_a_later_call_retries_a_start_whose_failure_has_passed(data, opened, mon
         patch.setattr(Hundreds, "factor", None)
         with pytest.raises(ClientError, match="NoneType"):
             one.execute(b"add 1")
-        until(lambda: hosting(one).own.failure)
+        until(lambda: worker_state(one).own.failure)
 
     def call_after(seconds):
         step(one, seconds)
@@ -336,8 +337,8 @@ def test_a_later_call_retries_a_start_whose_failure_has_passed(data, opened, mon
 
     call_after(9)
     pause_of(one)
-    assert hosting(one).node is None
+    assert worker_state(one).node is None
     call_after(1)
 
-    until(lambda: hosting(one).node)
+    until(lambda: worker_state(one).node)
     assert one.query(b"total") == b"100"

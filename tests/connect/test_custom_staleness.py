@@ -7,7 +7,7 @@ import threading
 import pytest
 from connect.custom_connections import configured
 from connect.custom_connections import opened as opened
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from support.lines import Lines
 from support.polling import until_async
 from support.sums import Sum
@@ -24,11 +24,11 @@ from dengine_sm.server import NodeServer
 pytestmark = pytest.mark.slow
 
 
-def cut_off(patch, host):
+def cut_off(patch, primary):
     async def refuse():
         raise CommitLogError("the cable is cut", is_lasting=True)
 
-    patch.setattr(core_of(hosting(host).node).log, "read_barrier", refuse)
+    patch.setattr(core_of(worker_state(primary).node).log, "read_barrier", refuse)
 
 
 @pytest.mark.parametrize(("machine", "query"), [(Sum, b"total"), (Lines, b"add")])
@@ -53,14 +53,14 @@ def test_queries_need_no_barrier_until_the_bound(url, opened, monkeypatch, machi
             one.query(query)
 
 
-async def test_grpc_serves_a_burst_and_an_older_host(url, opened, monkeypatch):
+async def test_grpc_serves_a_burst_and_an_older_primary_worker(url, opened, monkeypatch):
     def as_before(self, data, usual=CommandServer.data_received):
         self._transport.abort() if data[0] & 0x40 else usual(self, data)
 
-    host = opened(Sum, url)
+    primary = opened(Sum, url)
     async with connect_async(Sum, url, max_staleness_s=600) as one:
         assert await one.execute(b"add 1") == await one.query(b"total")
-        cut_off(monkeypatch, host)
+        cut_off(monkeypatch, primary)
 
         assert await asyncio.gather(*(one.query(b"total") for _ in range(40))) == [b"1"] * 40
         monkeypatch.setattr(CommandServer, "data_received", as_before)
@@ -68,14 +68,14 @@ async def test_grpc_serves_a_burst_and_an_older_host(url, opened, monkeypatch):
 
 
 def test_a_takeover_loses_nothing_and_a_watch_does_not_wait(url, opened, monkeypatch, tmp_path):
-    host, *workers = (opened(Sum, url, max_staleness_s=600) for _ in range(3))
+    primary, *workers = (opened(Sum, url, max_staleness_s=600) for _ in range(3))
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "b"))
     other, watches = opened(Sum, url), [one.watch(b"total") for one in workers]
     assert [*map(next, watches)] == [b"0", b"0"]
 
     other.execute(b"add 1")
     assert [*map(next, watches)] == [b"1", b"1"]
-    host.close()
+    primary.close()
 
     assert [one.query(b"total") for one in workers] == [b"1", b"1"]
     workers[0].execute(b"add 1")
@@ -100,7 +100,7 @@ async def test_a_state_that_is_reopened_after_a_full_disk_does_not_go_back(url, 
         assert await one.query(b"a") == b"a"
         writing = asyncio.create_task(one.execute(b"b"))
         await until_async(lambda: is_replaying)
-        reading, reads = asyncio.create_task(one.query(b"a")), core_of(hosting(one).node).reads
+        reading, reads = asyncio.create_task(one.query(b"a")), core_of(worker_state(one).node).reads
         await until_async(lambda: reading.done() or reads._barriers is not None)
         gate.set()
         await asyncio.gather(writing, return_exceptions=True)

@@ -43,7 +43,7 @@ def data(tmp_path):
         (site(("(Machine)", "(Machine, dropped=['queue'])"), ("queue: list[User]", "")), "0", 0),
     ],
 )
-def test_a_host_that_only_queries_changes_no_schema(data, edited, query, expected):
+def test_a_primary_worker_that_only_queries_changes_no_schema(data, edited, query, expected):
     with connect(site(), data) as service, connect(edited, data) as script:
         show(script, query.replace("[2]", "[1]"))
         do(service, "self.users[2] = User('eve')")
@@ -154,7 +154,7 @@ def test_an_index_on_a_new_field_has_the_default_that_is_stored(data):
 
 
 @pytest.mark.slow
-def test_older_code_hosts_only_when_no_newer_process_is_left(data):
+def test_older_code_runs_the_node_only_when_no_newer_process_is_left(data):
     with connect(site(User="nick: str = ''"), data) as new:
         do(new, "self.users[1].nick = 'a'")
 
@@ -246,15 +246,15 @@ def till(*edits):
 
 
 @pytest.mark.parametrize("edits", COMPATIBLE)
-def test_an_old_caller_and_its_retry_understand_a_new_host(tmp_path, edits):
+def test_an_old_caller_and_its_retry_understand_a_new_primary_worker(tmp_path, edits):
     old, new = till(), till(*edits)
     payment = new.Payment(cents=Decimal(5) if WIDER in edits else 5)
     with connect(old.Till, tmp_path) as caller:
         caller.once("first").execute(old.Till.pay, old.Payment(5))
 
-    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as host:
-        assert host.once("first").execute(new.Till.pay, payment) == payment
-        host.once("second").execute(new.Till.pay, payment)
+    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as primary:
+        assert primary.once("first").execute(new.Till.pay, payment) == payment
+        primary.once("second").execute(new.Till.pay, payment)
 
         for key in ("first", "second", "third"):
             assert caller.once(key).execute(old.Till.pay, old.Payment(5)) == old.Payment(5)
@@ -266,8 +266,8 @@ def test_an_old_caller_and_its_retry_understand_a_new_host(tmp_path, edits):
 def test_a_result_that_does_not_fit_says_that_the_command_has_committed(tmp_path):
     old, new = till(), till(("-> Payment", "-> str"), ("return payment", "return 'paid'"))
 
-    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as host:
-        host.execute(new.Till.pay, new.Payment(5))
+    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as primary:
+        primary.execute(new.Till.pay, new.Payment(5))
         with pytest.raises(UnreadableResult, match="the command pay has committed") as raised:
             caller.execute(old.Till.pay, old.Payment(5))
 
@@ -286,23 +286,23 @@ def test_a_result_that_does_not_fit_says_that_the_command_has_committed(tmp_path
         ],
     ],
 )
-def test_an_old_caller_catches_the_rejections_of_a_new_host(tmp_path, monkeypatch, edits):
+def test_an_old_caller_catches_the_rejections_of_a_new_primary_worker(tmp_path, monkeypatch, edits):
     new, old = till(*edits), till()
     monkeypatch.setattr(old.Declined, "__module__", new.__name__)
-    # In another process, the caller would not know the host's classes.
+    # In another process, the caller would not know the primary worker's classes.
     monkeypatch.setattr("dengine_sm._rejected.REJECTIONS", rejections := {})
     monkeypatch.setattr("dengine_sm.application.failures.REJECTIONS", rejections)
     monkeypatch.setattr(Rejected, "kinds", {})
 
-    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as host:
-        host.execute(new.Till.pay, new.Payment(1))
+    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as primary:
+        primary.execute(new.Till.pay, new.Payment(1))
         with pytest.raises(old.Declined) as raised:
             caller.execute(old.Till.pay, old.Payment(-1))
 
     assert raised.value.cents == 1
 
 
-def test_a_query_that_the_validators_of_the_host_refuse_causes_no_takeover(data):
+def test_a_query_that_the_validators_of_the_primary_worker_refuse_causes_no_takeover(data):
     def with_limit(most):
         find = "@query\n    def find(self, page: Size) -> int:\n        return page.limit"
         size = f"class Size(pydantic.BaseModel):\n    limit: int = pydantic.Field(le={most})\n"

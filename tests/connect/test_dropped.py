@@ -43,7 +43,7 @@ def run(directory, code):
     return done.stdout, sorted(named)
 
 
-def test_warns_once_for_each_line_and_keeps_hosting(tmp_path):
+def test_warns_once_for_each_line_and_keeps_the_node(tmp_path):
     code = """
 for name in ("a/", "b/"):
     connect(Shop, name).execute(Shop.sell)

@@ -1,4 +1,4 @@
-"""Who hosts and who deploys, as a table."""
+"""Who becomes the primary worker and who deploys, as a table."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ TABLE = {
         (C(RESTARTED), UNREAD, PrimaryMet(OLD), A.FOLLOW, {"primary": OLD}),
     "equal code challenges once for serve()":
         (C(RESTARTED), UNREAD, PrimaryMet(OLD, must_deploy=True), A.CHALLENGE, {}),
-    "but not if it cannot host":
+    "but not if it cannot run the node":
         (C(RESTARTED, may_run_node=False), UNREAD, PrimaryMet(OLD, True), A.FOLLOW,
          {"primary": OLD}),
     "and not after its deploy, or three processes could displace each other for ever":
@@ -89,13 +89,13 @@ TABLE = {
         (C(OLD), UNREAD, PrimaryMet(reading(NEW)), A.CHALLENGE, {}),
     "a service follows a reader whose schema has taken effect":
         (C(OLD), UNREAD, PrimaryMet(DEPLOYED), A.FOLLOW, {"primary": DEPLOYED}),
-    "older code challenges a host that gives way":
+    "older code challenges a primary worker that gives way":
         (C(OLD), UNREAD, PrimaryMet(waiting(NEW)), A.CHALLENGE, {}),
     "code that has failed does not challenge again":
         (C(NEW, failure=ERROR), UNREAD, PrimaryMet(OLD), A.HOLD_CALLS, {}),
-    "a process that cannot host does not challenge":
+    "a process that cannot run the node does not challenge":
         (C(NEW, may_run_node=False), UNREAD, PrimaryMet(OLD), A.HOLD_CALLS, {}),
-    "following a host clears a failure":
+    "following a primary worker clears a failure":
         (C(OLD, failure=ERROR), UNREAD, PrimaryMet(OLD), A.FOLLOW,
          {"primary": OLD, "failure": None}),
 
@@ -111,7 +111,7 @@ TABLE = {
     "a query of a later version claims the node":
         (C(reading(V2), primary=OLD), UNREAD, H.QUERY_FORWARDED, A.REJOIN,
          {"code": V2, "primary": None}),
-    "a query that the host cannot answer claims the node":
+    "a query that the primary worker cannot answer claims the node":
         (C(reading(NEW), primary=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
          {"code": NEW, "primary": None}),
     "a process that has lost a claim does not repeat it":
@@ -119,10 +119,10 @@ TABLE = {
     "code that awaits its deploy insists for a call":
         (C(waiting(NEW), primary=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
          {"code": NEW, "primary": None, "insists": True}),
-    "the host has nobody to claim the node from":
+    "the primary worker has nobody to claim the node from":
         (C(reading(NEW)), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
 
-    "a challenged host steps down":
+    "a challenged primary worker steps down":
         (C(OLD), UNREAD, H.CHALLENGED, A.STEP_DOWN, {"is_superseded": True}),
     "a reader leaves the node to the service":
         (C(reading(NEW)), UNREAD, H.OUTRANKED, A.STEP_DOWN, {"is_outranked": True}),
@@ -137,7 +137,7 @@ TABLE = {
          {"is_superseded": False}),
     "a reader defers to a successor with its own code":
         (C(reading(NEW)), UNREAD, SuccessorAnnounced(NEW), A.NOTHING, {"is_superseded": True}),
-    "a lost host gets no more calls":
+    "a lost primary worker gets no more calls":
         (C(OLD, primary=OLD), UNREAD, H.PRIMARY_LOST, A.NOTHING, {"primary": None}),
     "a standby competes for a free node":
         (C(OLD), UNREAD, H.NODE_FREE, A.COMPETE, {}),
@@ -162,18 +162,18 @@ TABLE = {
     "outdated code leaves the node to other code":
         (C(OLD, is_starting=True), MIXED, H.STARTED_OUTDATED, A.STEP_DOWN,
          {"code": outdated(OLD), "is_superseded": True}),
-    "outdated code hosts when it is alone":
+    "outdated code runs the node when it is alone":
         (C(OLD, is_starting=True), ALONE, H.STARTED_OUTDATED, A.NOTHING, {"code": outdated(OLD)}),
-    "outdated code hosts at its second start":
+    "outdated code runs the node at its second start":
         (C(outdated(OLD), is_starting=True), MIXED, H.STARTED_OUTDATED, A.NOTHING, {}),
     "a script that would drop data gives way":
         (C(NEW, is_starting=True), MIXED, H.STARTED_WITH_DROPS, A.STEP_DOWN,
          {"code": waiting(NEW), "is_superseded": True}),
     "a script that insists does not give way at its start":
         (C(NEW, is_starting=True, insists=True), MIXED, H.STARTED_WITH_DROPS, A.NOTHING, {}),
-    "a service that would drop data hosts, and waits for a command":
+    "a service that would drop data runs the node, and waits for a command":
         (C(NEW, is_starting=True), COMMANDED, H.STARTED_WITH_DROPS, A.NOTHING, {}),
-    "a command of the host's code deploys":
+    "a command of the primary worker's code deploys":
         (C(NEW), COMMANDED, H.DEPLOY_POSSIBLE, A.DEPLOY, {}),
     "any command deploys when all code is equal":
         (C(NEW), ALONE, H.DEPLOY_POSSIBLE, A.DEPLOY, {}),
@@ -200,15 +200,15 @@ TABLE = {
 
     "a command stores the retention":
         (C(NEW, primary=NEW), UNREAD, SHORTER, A.STORE_RETENTION, SET),
-    "a client's command stores the retention of the host":
+    "a client's command stores the retention of the primary worker":
         (C(reading(NEW)), UNREAD, attrs.evolve(SHORTER, is_deploying=True), A.STORE_RETENTION, SET),
-    "a host that is alone lengthens the retention":
+    "a primary worker that is alone lengthens the retention":
         (C(reading(NEW)), ALONE, LONGER, A.STORE_RETENTION, SET),
     "a script that only reads shortens no retention":
         (C(reading(NEW)), ALONE, SHORTER, A.NOTHING, {}),
     "a script beside other code stores no retention":
         (C(reading(NEW)), MIXED, LONGER, A.NOTHING, {}),
-    "code that does not host stores no retention":
+    "code that does not run the node stores no retention":
         (C(OLD, primary=NEW), UNREAD, SHORTER, A.NOTHING, {}),
     "a retention that is in effect counts as set":
         (C(reading(OLD)), UNREAD, EQUAL, A.NOTHING, SET),
@@ -229,7 +229,7 @@ TABLE = {
     "the same other code gets one warning":
         (C(NEW, primary=RESTARTED, warned_of=OLD), UNREAD, H.PRIMARY_ANSWERS, A.NOTHING,
          {"warned_of": RESTARTED}),
-    "a change of the host's code gets another warning":
+    "a change of the primary worker's code gets another warning":
         (C(OLD, primary=V2, warned_of=NEW), UNREAD, H.PRIMARY_ANSWERS, A.WARN, {"warned_of": V2}),
     "equal code answers without a warning":
         (C(OLD, primary=RESTARTED, warned_of=NEW), UNREAD, H.PRIMARY_ANSWERS, A.NOTHING,
@@ -259,5 +259,5 @@ def test_two_processes_never_challenge_each_other():
     assert [(a, b) for a in codes for b in codes if challenges(a, b) and challenges(b, a)] == []
 
 
-def test_a_rollback_challenges_a_host_that_has_begun_since_its_code_gave_way():
+def test_a_rollback_challenges_a_primary_worker_that_has_begun_since_its_code_gave_way():
     assert decide(C(RESTARTED), UNREAD, PrimaryMet(NEW, True, gave_way_ns=1))[1] is A.CHALLENGE

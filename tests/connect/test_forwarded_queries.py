@@ -1,4 +1,4 @@
-"""Queries that a blocking caller sends to the hosting process over the command socket."""
+"""Queries that a blocking caller sends to the primary worker over the command socket."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 SITE = site(more="import os, threading")
 NAMES = vars(sys.modules[SITE.__module__])
-HOST = """
+PRIMARY = """
 import dengine_sm, sys
 from forwarded import Site
 with dengine_sm.connect(Site, sys.argv[1]):
@@ -57,7 +57,7 @@ def over_grpc(monkeypatch):
 
 
 @pytest.fixture
-def host(tmp_path):
+def primary(tmp_path):
     with connect(SITE, tmp_path) as connection:
         yield connection
 
@@ -69,10 +69,10 @@ def gate():
     gate.set()
 
 
-def test_only_the_first_query_uses_grpc(host, tmp_path, over_grpc):
+def test_only_the_first_query_uses_grpc(primary, tmp_path, over_grpc):
     with connect(SITE, tmp_path, local_queries=False) as worker:
         for number in range(3):
-            host.execute(SITE.do, f"self.users[{number}] = User('ann')")
+            primary.execute(SITE.do, f"self.users[{number}] = User('ann')")
             assert show(worker, "len(self.users)") == str(number + 1)
         with pytest.raises(CommandFailed, match="KeyError"):
             show(worker, "self.users[9]")
@@ -88,7 +88,7 @@ def on_the_loop(monkeypatch):
     return ran
 
 
-def test_further_queries_of_a_connection_skip_the_event_loop(host, tmp_path, on_the_loop):
+def test_further_queries_of_a_connection_skip_the_event_loop(primary, tmp_path, on_the_loop):
     with connect(SITE, tmp_path, local_queries=False) as worker:
         for number in range(10):
             worker.execute(SITE.do, f"self.users[{number}] = User('ann')")
@@ -102,8 +102,8 @@ def test_further_queries_of_a_connection_skip_the_event_loop(host, tmp_path, on_
     until(lambda: not query_thread._threads)
 
 
-def test_a_connections_thread_waits_for_a_synced_entry(host, tmp_path, on_the_loop, monkeypatch):
-    applier, is_held = core_of(host._dispatcher().worker.node).manager, threading.Event()
+def test_a_connections_thread_waits_for_a_synced_entry(primary, tmp_path, on_the_loop, monkeypatch):
+    applier, is_held = core_of(primary._dispatcher().worker.node).manager, threading.Event()
     apply = applier.apply
 
     async def held(entries):
@@ -112,18 +112,18 @@ def test_a_connections_thread_waits_for_a_synced_entry(host, tmp_path, on_the_lo
         return await apply(entries)
 
     with connect(SITE, tmp_path, local_queries=False) as worker, ThreadPoolExecutor() as pool:
-        host.execute(SITE.do, "self.users[0] = User('ann')")
+        primary.execute(SITE.do, "self.users[0] = User('ann')")
         until(lambda: show(worker, "0") and query_thread._threads)
         on_the_loop.clear()
         monkeypatch.setattr(applier, "apply", held)
-        pool.submit(host.execute, SITE.do, "self.users[1] = User('bob')")
+        pool.submit(primary.execute, SITE.do, "self.users[1] = User('bob')")
         is_held.wait()
 
         assert (show(worker, "len(self.users)"), on_the_loop) == ("2", [1])
 
 
-def test_an_idle_connection_gives_its_thread_up_and_takes_commands(host, tmp_path, monkeypatch):
-    client = CommandClient(str(host._dispatcher().worker.directory.command_socket), 30)
+def test_an_idle_connection_gives_its_thread_up_and_takes_commands(primary, tmp_path, monkeypatch):
+    client = CommandClient(str(primary._dispatcher().worker.directory.command_socket), 30)
     query = SITE.show.to_bytes(("len(self.users)",), {})
     with closing(client):
         for idle_s in 0.01, 60:
@@ -136,29 +136,29 @@ def test_an_idle_connection_gives_its_thread_up_and_takes_commands(host, tmp_pat
         assert client.send(query, is_query=True).value != empty.value
 
 
-def test_a_host_that_stops_ends_its_threads(host, tmp_path, on_the_loop):
+def test_a_primary_worker_that_stops_ends_its_threads(primary, tmp_path, on_the_loop):
     with connect(SITE, tmp_path, local_queries=False) as worker:
         until(lambda: show(worker, "0") and query_thread._threads)
 
-        host.close()
+        primary.close()
 
         until(lambda: not query_thread._threads, timeout_s=30)
         assert show(worker, "1") == "1"
 
 
-def test_a_refused_query_raises_the_same_error_on_both_ways(host, tmp_path):
+def test_a_refused_query_raises_the_same_error_on_both_ways(primary, tmp_path):
     with connect(SITE, tmp_path, local_queries=False) as worker:
-        errors, index = [], host.status()["commit_index"]
+        errors, index = [], primary.status()["commit_index"]
         for _ in range(2):
             with pytest.raises(ClientError) as raised:
                 send(worker, b"\xffnot a query")
             errors.append((type(raised.value), raised.value.code, str(raised.value)))
 
-        assert errors[0] == errors[1] and host.status()["commit_index"] == index
+        assert errors[0] == errors[1] and primary.status()["commit_index"] == index
 
 
 def test_a_slow_query_times_out_once_and_its_answer_reaches_no_other(
-    host, tmp_path, gate, over_grpc
+    primary, tmp_path, gate, over_grpc
 ):
     with connect(SITE, tmp_path, local_queries=False, timeout_s=1) as worker:
         show(worker, "0")
@@ -170,7 +170,7 @@ def test_a_slow_query_times_out_once_and_its_answer_reaches_no_other(
         assert (show(worker, "2"), len(over_grpc)) == ("2", 1)
 
 
-def test_a_close_ends_a_query_that_does_not_finish(host, tmp_path, gate, monkeypatch):
+def test_a_close_ends_a_query_that_does_not_finish(primary, tmp_path, gate, monkeypatch):
     monkeypatch.setattr(dispatcher, "FINISH_S", 0)
     NAMES["began"] = began = threading.Event()
     worker = connect(SITE, tmp_path, local_queries=False, timeout_s=60)
@@ -184,8 +184,8 @@ def test_a_close_ends_a_query_that_does_not_finish(host, tmp_path, gate, monkeyp
         assert answer.exception().code == "CLOSED"
 
 
-def test_a_host_with_other_code_is_asked_through_the_router(host, tmp_path, over_grpc):
-    host.execute(SITE.do, "0")
+def test_a_primary_worker_with_other_code_is_asked_through_the_router(primary, tmp_path, over_grpc):
+    primary.execute(SITE.do, "0")
     with connect(site(more="EDITED = 1"), tmp_path, local_queries=False) as worker:
         assert [show(worker, "1") for _ in range(3)] == ["1"] * 3
 
@@ -201,10 +201,10 @@ def shared(tmp_path, monkeypatch):
     del sys.modules["forwarded"]
 
 
-def start_host(tmp_path, *paths):
+def start_primary(tmp_path, *paths):
     environ = os.environ | {"PYTHONPATH": os.pathsep.join([*map(str, paths), *sys.path])}
     process = subprocess.Popen(
-        [sys.executable, "-c", HOST, tmp_path / "data"],
+        [sys.executable, "-c", PRIMARY, tmp_path / "data"],
         env=environ,
         cwd=tmp_path,
         stdin=subprocess.PIPE,
@@ -214,10 +214,10 @@ def start_host(tmp_path, *paths):
     return process
 
 
-def test_a_query_outlasts_the_death_of_its_host(tmp_path, shared, over_grpc):
+def test_a_query_outlasts_the_death_of_its_primary_worker(tmp_path, shared, over_grpc):
     began = tmp_path / "began"
     with (
-        start_host(tmp_path) as process,
+        start_primary(tmp_path) as process,
         connect(shared, tmp_path / "data", local_queries=False) as worker,
         ThreadPoolExecutor() as pool,
     ):
@@ -232,10 +232,10 @@ def test_a_query_outlasts_the_death_of_its_host(tmp_path, shared, over_grpc):
 
 
 @pytest.mark.parametrize("commit", usually(["601bf51", "117e0d6"], "117e0d6"))
-def test_the_host_of_a_release_takes_no_query_for_a_command(tmp_path, shared, commit):
+def test_the_primary_worker_of_a_release_takes_no_query_for_a_command(tmp_path, shared, commit):
     Release.from_history(tmp_path / "release", commit)
     with (
-        start_host(tmp_path, tmp_path / "release"),
+        start_primary(tmp_path, tmp_path / "release"),
         connect(shared, tmp_path / "data", local_queries=False) as worker,
     ):
         index = worker.status()["commit_index"]

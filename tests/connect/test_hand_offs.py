@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from connect.custom_connections import data as data
 from connect.custom_connections import opened as opened
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from support.polling import until
 from support.sums import Sum
 
@@ -98,7 +98,7 @@ def test_the_commands_of_several_connections_share_a_sync(data, opened, monkeypa
         one.execute(b"add 0")
     sent, read, is_held = [], command_socket._read, threading.Event()
     monkeypatch.setattr(command_socket, "_read", lambda *args: sent.append(1) or read(*args))
-    syncs = core_of(hosting(first).node).log.syncs.counts
+    syncs = core_of(worker_state(first).node).log.syncs.counts
 
     def hold_the_loop():
         is_held.set()

@@ -1,4 +1,4 @@
-"""What it costs when the worker that hosts a custom machine stops, and another one waits."""
+"""What it costs when the primary worker of a custom machine stops, and another worker waits."""
 
 import multiprocessing
 import threading
@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from connect.hosts import election, hosting
+from connect.hosts import election, worker_state
 from support.polling import until
 from support.sums import Sum
 from support.urls import url as url
@@ -67,12 +67,14 @@ def upgraded(machine):
 
 
 @pytest.mark.parametrize("place", ["data", pytest.param("url", marks=pytest.mark.slow)])
-def test_a_host_leaves_its_snapshot_to_a_waiting_worker(request, place, opened, machine, calls):
+def test_a_primary_worker_leaves_its_snapshot_to_a_waiting_worker(
+    request, place, opened, machine, calls
+):
     where = request.getfixturevalue(place)
-    host, worker = opened(machine, where), opened(machine, where)
+    primary, worker = opened(machine, where), opened(machine, where)
     worker.execute(b"add 1")
 
-    host.close()
+    primary.close()
     assert worker.query(b"total") == b"1"
     assert calls == ["apply sum/1"] * 2
 
@@ -80,16 +82,16 @@ def test_a_host_leaves_its_snapshot_to_a_waiting_worker(request, place, opened, 
     assert calls[2:] == ["save", "load", "save"]
 
 
-def test_before_a_long_replay_the_host_saves_and_serves_during_the_trial(
+def test_before_a_long_replay_the_primary_worker_saves_and_serves_during_the_trial(
     data, opened, machine, calls
 ):
-    host, worker = opened(machine, data), opened(machine, data)
+    primary, worker = opened(machine, data), opened(machine, data)
     worker.execute(b"add 1")
-    core_of(hosting(host).node).applier.work_s += 3
+    core_of(worker_state(primary).node).applier.work_s += 3
     machine.may_load.clear()
 
     with ThreadPoolExecutor() as pool:
-        closing = pool.submit(host.close)
+        closing = pool.submit(primary.close)
         until(lambda: "load" in calls)
         assert worker.query(b"total") == b"1"
         machine.may_load.set()
@@ -99,16 +101,16 @@ def test_before_a_long_replay_the_host_saves_and_serves_during_the_trial(
     assert calls == ["apply sum/1", "save", "load", "save", "load"]
 
 
-def test_a_host_saves_after_all_if_the_worker_stops_too(
+def test_a_primary_worker_saves_after_all_if_the_worker_stops_too(
     data, opened, machine, upgraded, calls, monkeypatch
 ):
-    host, worker = opened(machine, data), opened(machine, data)
+    primary, worker = opened(machine, data), opened(machine, data)
     worker.execute(b"add 1")
     monkeypatch.setattr(election(worker), "_may_start", lambda: False)
-    core = core_of(hosting(host).node)
+    core = core_of(worker_state(primary).node)
 
     with ThreadPoolExecutor() as pool:
-        closing = pool.submit(host.close)
+        closing = pool.submit(primary.close)
         until(lambda: core.owes_snapshot)
         worker.close()
         closing.result()
@@ -133,15 +135,15 @@ def test_a_next_version_that_starts_during_a_handover_lets_the_old_one_save(
     data, opened, machine, upgraded, calls, monkeypatch
 ):
     monkeypatch.setattr("dengine_sm._connect.election.loop._HANDOVER_MS", 100_000)
-    host, worker = opened(machine, data), opened(machine, data)
+    primary, worker = opened(machine, data), opened(machine, data)
     worker.execute(b"add 1")
-    core, new = core_of(hosting(host).node), connect(upgraded, data)
+    core, new = core_of(worker_state(primary).node), connect(upgraded, data)
 
     with ThreadPoolExecutor() as pool, monkeypatch.context() as patch:
         patch.setattr(election(worker), "_may_start", lambda: False)
-        pool.submit(host.close)
+        pool.submit(primary.close)
         until(core.stopped.is_set)
-        until(lambda: "lower version" in hosting(new).obstacle)
+        until(lambda: "lower version" in worker_state(new).obstacle)
         patch.undo()
 
     with new:
@@ -157,25 +159,25 @@ def test_a_client_or_edited_code_is_no_reason_to_skip_the_snapshot(data, opened,
             return b"edited"
 
     for other, options in [(machine, {"host": False}), (Edited, {})]:
-        host = opened(machine, data)
-        host.execute(b"add 1")
+        primary = opened(machine, data)
+        primary.execute(b"add 1")
         waiting = opened(other, data, **options)
         calls.clear()
 
-        host.close()
+        primary.close()
 
         assert calls[0] == "save"
         waiting.close()
 
 
 def test_a_worker_of_a_pool_is_no_reason_either(data, opened, machine, calls, monkeypatch):
-    (host := opened(machine, data)).execute(b"add 1")
+    (primary := opened(machine, data)).execute(b"add 1")
     with monkeypatch.context() as patch:  # a pool terminates its workers
         patch.setitem(multiprocessing.current_process()._config, "daemon", True)
         opened(machine, data)
     calls.clear()
 
-    host.close()
+    primary.close()
 
     assert calls[0] == "save"
 
@@ -228,7 +230,7 @@ def test_a_standby_runs_the_loaders_trial_once(data, machine, monkeypatch):
     with ExitStack() as stack:
         with DirectoryLock(data).held():
             stack.callback((standby := connect(machine, data)).close)
-            until(lambda: "in use" in hosting(standby).obstacle)
+            until(lambda: "in use" in worker_state(standby).obstacle)
         assert standby.execute(b"add 1") == b"1"
 
     assert len(trials) == 1

@@ -77,11 +77,11 @@ def test_a_standby_reports_each_query_that_follows_a_pause(tmp_path, monkeypatch
     )
 
     def counted():
-        lines = host.metrics().splitlines()
+        lines = primary.metrics().splitlines()
         return sum(float(one.split()[-1]) for one in lines if "_count{" in one and '"total"' in one)
 
-    with connect(Shop, tmp_path) as host, connect(Shop, tmp_path) as standby:
-        host.execute(Shop.sell)
+    with connect(Shop, tmp_path) as primary, connect(Shop, tmp_path) as standby:
+        primary.execute(Shop.sell)
         for count in (1, 2, 3):
             standby.query(Shop.total)
 

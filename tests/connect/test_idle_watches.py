@@ -28,7 +28,7 @@ def idle_of(connection):
     return connection._opener.dispatcher().local.idle_watches
 
 
-@pytest.mark.parametrize("watcher", [0, 1], ids=["host", "standby"])
+@pytest.mark.parametrize("watcher", [0, 1], ids=["primary", "standby"])
 async def test_idle_watches_sleep_until_their_change_or_the_close(where, monkeypatch, watcher):
     woken, rerun = set(), _Watch.rerun
     async with connect_async(Pages, where) as first, connect_async(Pages, where) as second:

@@ -45,17 +45,17 @@ def test_the_field_is_false_by_default_and_is_pickled():
 @pytest.mark.parametrize(("machine", "call"), [(Sum, b"add 1"), (Counter, Counter.add)])
 def test_it_ends_a_call_whose_outcome_is_known_unless_an_attempt_was_lost(tmp_path, machine, call):
     with (
-        connect(machine, tmp_path, timeout_s=NEVER_S) as host,
+        connect(machine, tmp_path, timeout_s=NEVER_S) as primary,
         connect(machine, tmp_path, timeout_s=NEVER_S) as worker,
         pytest.MonkeyPatch.context() as patch,
     ):
-        host.execute(call), worker.execute(call)
+        primary.execute(call), worker.execute(call)
         for caller, first, is_known in (
-            (host, CommitLogError("passing"), True),
+            (primary, CommitLogError("passing"), True),
             (worker, REFUSAL, True),
             (worker, ProposalOutcomeUnknown("lost"), False),
         ):
-            fail_appends(host._dispatcher().worker.node, patch, first, REFUSAL)
+            fail_appends(primary._dispatcher().worker.node, patch, first, REFUSAL)
             with pytest.raises(ClientError, match="the cause") as caught:
                 caller.execute(call)
 
@@ -64,10 +64,10 @@ def test_it_ends_a_call_whose_outcome_is_known_unless_an_attempt_was_lost(tmp_pa
 
 @pytest.mark.slow
 def test_a_command_that_is_too_large_is_refused_at_once(url):
-    with connect(Sum, url, timeout_s=NEVER_S) as host:
-        limit = core_of(host._dispatcher().worker.node).log.max_append_bytes
+    with connect(Sum, url, timeout_s=NEVER_S) as primary:
+        limit = core_of(primary._dispatcher().worker.node).log.max_append_bytes
         with pytest.raises(ClientError, match=f"takes {limit}") as caught:
-            host.execute(bytes(limit + 1))
+            primary.execute(bytes(limit + 1))
 
     assert caught.value.is_lasting and caught.value.outcome_known
 
@@ -98,14 +98,14 @@ async def test_a_client_tries_its_other_servers(tmp_path):
 
 
 def test_a_storage_error_of_apply_is_not_replayed_again_and_again(tmp_path):
-    with connect(Brittle, tmp_path, timeout_s=NEVER_S) as host:
+    with connect(Brittle, tmp_path, timeout_s=NEVER_S) as primary:
         with pytest.raises(ClientError):
-            host.execute(b"storage")
+            primary.execute(b"storage")
         with pytest.raises(DEngineError, match="StorageError") as caught:
-            host.query(b"total")
+            primary.query(b"total")
 
         assert caught.value.is_lasting
-        assert host._dispatcher().router.election.failures.gave_up_ms is not None
+        assert primary._dispatcher().router.election.failures.gave_up_ms is not None
 
 
 MIXED = """
@@ -136,12 +136,12 @@ with connect(Echo, sys.argv[1], host=not sys.argv[2:], timeout_s=3) as echo:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_workers_and_hosts_of_0_6_0_understand_a_refusal(tmp_path):
+def test_standbys_and_primary_workers_of_0_6_0_understand_a_refusal(tmp_path):
     releases, pipe = [Release(), Release.from_history(tmp_path / "old", "637d940")], subprocess.PIPE
     (program := tmp_path / "program.py").write_text(MIXED)
-    for name, (host, worker) in {"a": releases, "b": releases[::-1]}.items():
-        words = [*host.python, program, tmp_path / name]
-        with subprocess.Popen(words, stdin=pipe, stdout=pipe, text=True) as hosting:
-            ended = worker.run(program, tmp_path / name, hosting.stdout.readline().strip())
+    for name, (primary, worker) in {"a": releases, "b": releases[::-1]}.items():
+        words = [*primary.python, program, tmp_path / name]
+        with subprocess.Popen(words, stdin=pipe, stdout=pipe, text=True) as running:
+            ended = worker.run(program, tmp_path / name, running.stdout.readline().strip())
 
         assert ended.stdout == "FAILED_PRECONDITION True True\n" * 2, ended.stderr

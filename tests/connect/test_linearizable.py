@@ -87,7 +87,7 @@ def work(directory, data_dir, log, backend, name):
         state_machine=StateMachineSection(storage=backend),
         server=ServerSection(enabled=False),
     )
-    # One worker asks the host, which must not show less than the others have seen.
+    # One worker asks the primary worker, which must not show less than the others have seen.
     registers = connect(Registers, config, local_queries=[False, True, None, None][int(name[0])])
     registers.open()
     history, seen = os.open(f"{directory}/{name}.history", os.O_WRONLY | os.O_CREAT), {}
@@ -165,7 +165,7 @@ def check_history(tmp_path, data_dirs, log, backend):
             size = file.stat().st_size if file.exists() else 0
             until(partial(has_written, process, file, size + 1000))
 
-    def is_hosting(slot):
+    def is_primary(slot):
         return str(workers[slot][0].pid) in (data_dirs[slot] / "LOCK").read_text()
 
     def administer(action, slot):
@@ -180,9 +180,9 @@ def check_history(tmp_path, data_dirs, log, backend):
         for _ in range(ROUNDS):
             progress()
             for slot, (process, _) in enumerate(workers):
-                os.kill(process.pid, signal.SIGSTOP)  # it falls behind a purge, unless it hosts
+                os.kill(process.pid, signal.SIGSTOP)  # a standby falls behind a purge
                 time.sleep(0.05)
-                if not is_hosting(slot):
+                if not is_primary(slot):
                     for action in ("take_snapshot", rng.choice(["defragment", "take_snapshot"])):
                         administer(action, slot)
                 os.kill(process.pid, signal.SIGCONT)
@@ -191,7 +191,7 @@ def check_history(tmp_path, data_dirs, log, backend):
                 os.kill(rng.choice(workers)[0].pid, signal.SIGUSR1)
                 time.sleep(0.002)
             progress()
-            for slot in {*filter(is_hosting, range(4)), rng.randrange(4)}:
+            for slot in {*filter(is_primary, range(4)), rng.randrange(4)}:
                 workers[slot][0].kill()
                 workers[slot] = start(slot)
         progress()

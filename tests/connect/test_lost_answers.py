@@ -50,13 +50,13 @@ class Network:
 
 
 @pytest.fixture
-def host(tmp_path):
-    with connect(SITE, tmp_path) as host:
-        yield host
+def primary(tmp_path):
+    with connect(SITE, tmp_path) as primary:
+        yield primary
 
 
 @pytest.fixture(params=["connect", "connect_async", "client"])
-def pay_with_lost_answer(request, host, tmp_path, monkeypatch, key):
+def pay_with_lost_answer(request, primary, tmp_path, monkeypatch, key):
     """Return a function that runs one command as usual, and loses the answer to a second one."""
     network = Network(monkeypatch)
 
@@ -85,19 +85,19 @@ def pay_with_lost_answer(request, host, tmp_path, monkeypatch, key):
     assert network.lost == 1
 
 
-def payments(host):
-    return int(host.query(SITE.show, "len(self.queue)"))
+def payments(primary):
+    return int(primary.query(SITE.show, "len(self.queue)"))
 
 
 @pytest.mark.parametrize("key", ["", "payment-1"])
-def test_a_command_is_sent_again_and_commits_once(host, pay_with_lost_answer):
+def test_a_command_is_sent_again_and_commits_once(primary, pay_with_lost_answer):
     result = pay_with_lost_answer(lambda: None)
 
-    assert (result, payments(host)) == (2, 2)
+    assert (result, payments(primary)) == (2, 2)
 
 
 @pytest.mark.parametrize("key", ["", "payment-1"])
-def test_a_purged_answer_is_an_unknown_outcome(host, pay_with_lost_answer, tmp_path):
+def test_a_purged_answer_is_an_unknown_outcome(primary, pay_with_lost_answer, tmp_path):
     async def purge():
         async with Client(f"unix:{tmp_path}/.connect/node") as client:
             await call_service(client, PurgeRequest(), PurgeResponse)
@@ -106,4 +106,4 @@ def test_a_purged_answer_is_an_unknown_outcome(host, pay_with_lost_answer, tmp_p
         pay_with_lost_answer(lambda: asyncio.run(purge()))
 
     assert isinstance(raised.value, ProposalOutcomeUnknown) or not raised.value.outcome_known
-    assert payments(host) == 2
+    assert payments(primary) == 2

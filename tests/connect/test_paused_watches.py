@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 
 import pytest
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from connect.served_machines import Declared, Shop, opened  # noqa: F401 - a fixture
 from support.logs import LOGS, LogServer
 from support.polling import until_async
@@ -92,7 +92,7 @@ async def test_a_watch_outlasts_an_outage_of_the_log(
 
         with server.down():
             await until_async(
-                lambda: all(hosting(one).node.outage for one in (service, other_host))
+                lambda: all(worker_state(one).node.outage for one in (service, other_host))
             )
             await until_async(lambda: machine is Shop or len(paused) == len(changes))
         service.execute(add)
@@ -130,7 +130,7 @@ async def test_a_watch_of_a_machine_outlasts_a_slow_and_then_failing_failover(
         monkeypatch.setattr(router.Router, "is_outage", staticmethod(is_outage))
         monkeypatch.setattr(NodeRunner, "_start_node", fail)
     with closing(standby._opener):  # or a failure leaves a thread waiting
-        await until_async(lambda: change.done() or hosting(standby).node)
+        await until_async(lambda: change.done() or worker_state(standby).node)
         assert not change.done()
 
         opened(Shop, url).execute(Shop.add)

@@ -111,7 +111,9 @@ class Rollback:
             return shop.query(self.new.newer)
 
 
-@pytest.mark.parametrize(("kind", "way"), spread(HEADS, ["host", "worker", "newer host", "node"]))
+@pytest.mark.parametrize(
+    ("kind", "way"), spread(HEADS, ["primary", "worker", "newer primary", "node"])
+)
 def test_rows_of_the_past_keep_their_newer_fields(tmp_path, kind, way):
     async def on_node():
         async with node_of(old, tmp_path) as node:
@@ -122,11 +124,11 @@ def test_rows_of_the_past_keep_their_newer_fields(tmp_path, kind, way):
 
     if way == "node":
         asyncio.run(on_node())
-    elif way == "host":
+    elif way == "primary":
         rollback.run(OVERWRITE, rows)
     else:
-        host = old if way == "worker" else rollback.new
-        with connect(host, tmp_path, host=True), connect(old, tmp_path, host=False) as worker:
+        primary = old if way == "worker" else rollback.new
+        with connect(primary, tmp_path, host=True), connect(old, tmp_path, host=False) as worker:
             worker.once("repair").execute(old.do, OVERWRITE, rows)
 
     assert rollback.newer() == BEFORE

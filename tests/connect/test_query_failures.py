@@ -45,15 +45,15 @@ def expected(error):
 
 @pytest.mark.parametrize("options", [{}, {"local_queries": False}, {"readonly": True}])
 async def test_a_connection_fails_only_the_query(tmp_path, options):
-    async with connect_async(SITE, tmp_path) as host:
-        await host.execute(SITE.do, "pass")
+    async with connect_async(SITE, tmp_path) as primary:
+        await primary.execute(SITE.do, "pass")
         async with connect_async(SITE, tmp_path, **options) as caller:
             for error in IN_A_THREAD:
                 with pytest.raises(expected(error)):
                     await caller.query(SITE.show, f"throw({error})")
                 with pytest.raises(expected(error)):
                     await anext(caller.watch(SITE.show, f"throw({error})"))
-            await host.execute(SITE.do, "self.queue.append(User(''))")
+            await primary.execute(SITE.do, "self.queue.append(User(''))")
             assert await caller.query(SITE.show, "len(self.queue)") == "1"
 
 
@@ -72,15 +72,15 @@ async def test_a_node_fails_only_the_query(tmp_path):
 def test_only_a_signal_interrupts_the_calling_thread(tmp_path):
     before = signal.signal(signal.SIGUSR1, lambda _, frame: sys.exit(3))
     try:
-        with connect(SITE, tmp_path) as host:
-            host.execute(SITE.do, "pass")
+        with connect(SITE, tmp_path) as primary:
+            primary.execute(SITE.do, "pass")
             for error in OWN:
                 with pytest.raises(CommandFailed):
-                    host.query(SITE.show, f"throw({error})")
+                    primary.query(SITE.show, f"throw({error})")
             with pytest.raises(SystemExit):
-                host.query(SITE.show, "signal.raise_signal(signal.SIGUSR1)")
+                primary.query(SITE.show, "signal.raise_signal(signal.SIGUSR1)")
             with pytest.raises(KeyboardInterrupt):
-                host.query(SITE.show, "throw(KeyboardInterrupt)")
-            host.execute(SITE.do, "pass")
+                primary.query(SITE.show, "throw(KeyboardInterrupt)")
+            primary.execute(SITE.do, "pass")
     finally:
         signal.signal(signal.SIGUSR1, before)

@@ -154,8 +154,8 @@ def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkey
             service.execute(SITE.do, ADD % 1)
 
     data, numbers = tmp_path / "data", itertools.count()
-    (host := multiprocessing.get_context("fork").Process(target=die_before_the_sync)).start()
-    host.join()
+    (primary := multiprocessing.get_context("fork").Process(target=die_before_the_sync)).start()
+    primary.join()
 
     after_the_kill = counts(data)
     cli("restore", data, "--target", tmp_path / "restored")
@@ -166,7 +166,7 @@ def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkey
     with service_in(data, backend):
         after_the_takeover = counts(data)
 
-    assert (host.exitcode, after_the_kill) == (9, {"1"})
+    assert (primary.exitcode, after_the_kill) == (9, {"1"})
     assert in_a_copy == after_a_reboot == after_the_takeover == {"2"}
     assert counts(tmp_path / "restored") == {"2"}  # SYNCED may be stale, so a restore takes all
 

@@ -20,8 +20,7 @@ from support.site import site, version_2
 from support.variants import spread, usually
 
 from dengine_sm import ConfigError, connect
-from dengine_sm.application._hosted.connect import read_cache as replica
-from dengine_sm.application._hosted.connect import readonly_rows
+from dengine_sm.application._hosted.connect import read_cache, readonly_rows
 from dengine_sm.errors import PluginError
 
 pytestmark = pytest.mark.slow
@@ -70,12 +69,12 @@ def backend(request):
 
 
 @pytest.fixture(autouse=True)
-def replicas(monkeypatch, backend):
-    """Has an item for each replica that was loaded."""
+def read_caches(monkeypatch, backend):
+    """Has an item for each read cache that was loaded."""
     if backend not in BACKENDS or (backend, sys.platform) == ("lmdb", "darwin"):
         pytest.skip(f"{backend} has no shared readers here")
-    loaded, load = [], replica.ReadCache._load
-    monkeypatch.setattr(replica.ReadCache, "_load", lambda one: loaded.append(1) or load(one))
+    loaded, load = [], read_cache.ReadCache._load
+    monkeypatch.setattr(read_cache.ReadCache, "_load", lambda one: loaded.append(1) or load(one))
     monkeypatch.setattr("dengine_sm.storage._seal_and_scrub._SEALED_BYTES", 0)
     monkeypatch.setattr(readonly_rows, "_LOOK_S", 0.01)
     return loaded
@@ -108,7 +107,7 @@ def kill_a_service(data, backend):
 
 
 def test_a_get_reads_few_rows_of_a_stopped_directory_and_changes_no_data(
-    data, replicas, monkeypatch
+    data, read_caches, monkeypatch
 ):
     def contents():
         files = [one for one in data.rglob("*") if one.is_file() and one.stat().st_size]
@@ -124,11 +123,11 @@ def test_a_get_reads_few_rows_of_a_stopped_directory_and_changes_no_data(
     with connect(SITE, data, readonly=True) as reader:
         assert reader.query(SITE.show, "self.users[500].name") == "'ann 500'"
 
-    assert (replicas, contents()) == ([], before) and 0 < len(rows) < 30
+    assert (read_caches, contents()) == ([], before) and 0 < len(rows) < 30
 
 
 @pytest.mark.parametrize("backend", usually(ENGINES, "sqlite"))
-def test_follows_restarts_a_new_state_a_deploy_and_a_restore(data, tmp_path, replicas, backend):
+def test_follows_restarts_a_new_state_a_deploy_and_a_restore(data, tmp_path, read_caches, backend):
     edited = site(
         more=version_2("User(old.name.upper())", "users: Table[int, User] = table(unique=['name'])")
     )
@@ -152,24 +151,24 @@ def test_follows_restarts_a_new_state_a_deploy_and_a_restore(data, tmp_path, rep
         with connect(edited, data) as service:
             service.execute(edited.do, "del self.users[1001]")
             assert newer.query(edited.show, found) == "[]"
-        assert replicas == []
+        assert read_caches == []
 
         shutil.rmtree(data)
         cli("restore", tmp_path / "monday.tar", "--data-dir", data)
         assert count(reader) == 1001
 
 
-def test_sees_every_acknowledged_write_after_a_kill(data, backend, replicas):
+def test_sees_every_acknowledged_write_after_a_kill(data, backend, read_caches):
     size = kill_a_service(data, backend)
     if backend == "sqlite":  # its state is now behind the log
         os.truncate(data / "state-1" / "state.sqlite-wal", int(size))
 
     assert count_in(data) == 1004
-    assert len(replicas) == (backend == "lmdb")  # no node has checked its pages
+    assert len(read_caches) == (backend == "lmdb")  # no node has checked its pages
 
 
 @pytest.mark.parametrize("backend", usually(ENGINES, "lmdb"))
-def test_threads_never_see_less_than_was_acknowledged(data, replicas):
+def test_threads_never_see_less_than_was_acknowledged(data, read_caches):
     acknowledged = [1000]
 
     def read():
@@ -187,31 +186,33 @@ def test_threads_never_see_less_than_was_acknowledged(data, replicas):
             acknowledged.append(1040)
         for one in reading:
             one.result()
-    assert replicas == []
+    assert read_caches == []
 
 
 @pytest.mark.parametrize(("backend", "is_killed"), spread(ENGINES, [True, False]))
-def test_files_that_were_changed_are_not_opened(data, backend, replicas, is_killed):
+def test_files_that_were_changed_are_not_opened(data, backend, read_caches, is_killed):
     if is_killed:
         kill_a_service(data, backend)
     file = database_in(data)
     file.write_bytes(file.read_bytes().replace(b"ann 500", b"bob 500"))
 
-    assert (count_in(data), replicas) == (1000 + 4 * is_killed, [1])
+    assert (count_in(data), read_caches) == (1000 + 4 * is_killed, [1])
 
 
 @on_sqlite
-def test_a_query_that_meets_damage_runs_again_on_a_replica(data, replicas):
+def test_a_query_that_meets_damage_runs_again_on_a_read_cache(data, read_caches):
     with connect(SITE, data, readonly=True) as reader:
         file = database_in(data)
         file.write_bytes(file.read_bytes().replace(b"ann 500", b"bob 500"))
 
-        assert (reader.query(SITE.show, "self.users[500].name"), replicas) == ("'ann 500'", [1])
+        assert (reader.query(SITE.show, "self.users[500].name"), read_caches) == ("'ann 500'", [1])
 
 
 @on_sqlite
 @pytest.mark.parametrize("obstacle", ["plugin", "owner", "permission"])
-def test_loads_a_replica_where_it_may_not_open_the_files(data, replicas, monkeypatch, obstacle):
+def test_loads_a_read_cache_where_it_may_not_open_the_files(
+    data, read_caches, monkeypatch, obstacle
+):
     def find(*_):
         raise PluginError("not installed", name="sqlite")
 
@@ -224,7 +225,7 @@ def test_loads_a_replica_where_it_may_not_open_the_files(data, replicas, monkeyp
     monkeypatch.setattr(name, value)
     before = [*data.rglob("*")]
 
-    assert (count_in(data), replicas, [*data.rglob("*")]) == (1000, [1], before)
+    assert (count_in(data), read_caches, [*data.rglob("*")]) == (1000, [1], before)
 
 
 @on_sqlite
@@ -238,7 +239,7 @@ def test_refuses_the_data_of_another_class(data):
 @pytest.mark.parametrize(
     ("backend", "read"), spread(ENGINES, ["self.users[5].name", "[*self.users][5]"])
 )
-def test_a_long_query_does_not_let_the_files_grow(data, replicas, monkeypatch, read):
+def test_a_long_query_does_not_let_the_files_grow(data, read_caches, monkeypatch, read):
     began, may_end, views = threading.Event(), threading.Event(), []
     create = readonly_rows._RevocableView
     monkeypatch.setattr(readonly_rows, "_GROWTH_BYTES", 100_000)
@@ -263,7 +264,7 @@ def test_a_long_query_does_not_let_the_files_grow(data, replicas, monkeypatch, r
         finally:
             may_end.set()
 
-        assert (result.result(), replicas) == (service.query(SITE.show, read), [1])
+        assert (result.result(), read_caches) == (service.query(SITE.show, read), [1])
 
 
 def test_a_dropped_connection_releases_the_files(data):
@@ -282,6 +283,6 @@ def test_a_dropped_connection_releases_the_files(data):
 
 
 @pytest.mark.parametrize(("backend", "server"), spread(ENGINES, ["uwsgi", "gunicorn"]))
-def test_a_child_of_a_reading_process_may_host(data, server):
+def test_a_child_of_a_reading_process_may_run_the_node(data, server):
     with python("-c", FORKS, data, server) as process:
         assert process.stdout.read().split() == ["1000", str(server != "uwsgi"), "1001", "1001"]

@@ -1,4 +1,4 @@
-"""What a worker does as the state approaches and passes the limit of its replica."""
+"""What a worker does as the state approaches and passes the limit of its read cache."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from support.etcd import run_etcd
 
 from dengine_sm import Machine, command, connect, query
 from dengine_sm._connect.election import loaded_code
-from dengine_sm.application._hosted.connect import local_reads
-from dengine_sm.application._hosted.connect import read_cache as replica
+from dengine_sm.application._hosted.connect import local_reads, read_cache
 from dengine_sm.node._process_notes import replica_warnings
 
 pytestmark = pytest.mark.slow
@@ -76,48 +75,48 @@ def logged(caplog):
 
 
 def test_the_log_and_the_status_warn_before_and_after_the_limit(where, caplog):
-    with connect(Pages, where) as host, connect(Pages, where) as worker:
-        host.execute(Pages.put, 1, 50_000)
-        assert is_local(worker) and (logged(caplog), shown(host)) == ([], [])
+    with connect(Pages, where) as primary, connect(Pages, where) as worker:
+        primary.execute(Pages.put, 1, 50_000)
+        assert is_local(worker) and (logged(caplog), shown(primary)) == ([], [])
 
-        host.execute(Pages.put, 2, 30_000)
+        primary.execute(Pages.put, 2, 30_000)
         assert is_local(worker) and is_local(worker)
-        for (text,) in logged(caplog), shown(host):
+        for (text,) in logged(caplog), shown(primary):
             assert "fills over 75%" in text and 'backend="sqlite"' in text
 
-        host.execute(Pages.put, 3, 30_000)
+        primary.execute(Pages.put, 3, 30_000)
         assert not is_local(worker) and not is_local(worker)
-        for (text,) in logged(caplog)[1:], shown(host):
+        for (text,) in logged(caplog)[1:], shown(primary):
             assert "has outgrown" in text and 'backend="sqlite"' in text
         assert shown(worker)[0].startswith(f"process {os.getpid()}: ")
 
         worker.close()
-        assert shown(host) == []
+        assert shown(primary) == []
 
 
-def test_the_warning_ends_when_the_state_shrinks_or_the_worker_hosts(where):
-    with connect(Pages, where) as host, connect(Pages, where) as worker:
-        host.execute(Pages.put, 1, 80_000)
-        assert is_local(worker) and shown(host)
-        host.execute(Pages.put, 1, 1)
-        assert is_local(worker) and not shown(host)
+def test_the_warning_ends_when_the_state_shrinks_or_the_worker_takes_over(where):
+    with connect(Pages, where) as primary, connect(Pages, where) as worker:
+        primary.execute(Pages.put, 1, 80_000)
+        assert is_local(worker) and shown(primary)
+        primary.execute(Pages.put, 1, 1)
+        assert is_local(worker) and not shown(primary)
 
-        host.execute(Pages.put, 1, 200_000)
-        assert not is_local(worker) and shown(host)
-        host.close()
+        primary.execute(Pages.put, 1, 200_000)
+        assert not is_local(worker) and shown(primary)
+        primary.close()
         worker.execute(Pages.put, 2, 1)
         assert is_local(worker) and not shown(worker)
 
 
 def test_the_keyword_of_the_warning_makes_queries_local_again(where, caplog):
-    with connect(Pages, where) as host, connect(Pages, where) as worker:
-        host.once("first").execute(Pages.put, 1, 200_000)
+    with connect(Pages, where) as primary, connect(Pages, where) as worker:
+        primary.once("first").execute(Pages.put, 1, 200_000)
         assert not is_local(worker)
         # One worker restarts while the other still runs, as in a rolling restart.
         worker.close()
         with connect(Pages, where, backend="sqlite") as first:
             first.execute(Pages.put, 2, 1)
-            host.close()
+            primary.close()
             with connect(Pages, where, backend="sqlite") as second:
                 second.execute(Pages.put, 3, 1)
 
@@ -127,15 +126,15 @@ def test_the_keyword_of_the_warning_makes_queries_local_again(where, caplog):
 
 
 @pytest.mark.parametrize("source", ["following", "log", "snapshot"])
-def test_idempotency_keys_take_no_room_in_a_replica(where, source, caplog):
-    with connect(Pages, where) as host, connect(Pages, where) as worker:
+def test_idempotency_keys_take_no_room_in_a_read_cache(where, source, caplog):
+    with connect(Pages, where) as primary, connect(Pages, where) as worker:
         if source == "following":
             assert is_local(worker)
         for number in range(10):
-            host.once(f"key {number}").execute(Pages.echo, 30_000)
-            host.once(f"put {number}").execute(Pages.put, number, number)
+            primary.once(f"key {number}").execute(Pages.echo, 30_000)
+            primary.once(f"put {number}").execute(Pages.put, number, number)
         if source == "snapshot":
-            dispatcher = host._dispatcher()
+            dispatcher = primary._dispatcher()
             dispatcher.run(dispatcher.worker.node.take_snapshot())
 
         assert is_local(worker) and worker.query(Pages.sizes) == [*range(10)]
@@ -143,8 +142,8 @@ def test_idempotency_keys_take_no_room_in_a_replica(where, source, caplog):
         assert logged(caplog) == []
 
         # The worker takes over with the node's state, which has all keys.
-        host.execute(Pages.put, 3, 7)
-        host.close()
+        primary.execute(Pages.put, 3, 7)
+        primary.close()
         worker.once("put 3").execute(Pages.put, 3, 3)
         assert worker.query(Pages.sizes)[3] == 7
 
@@ -158,10 +157,10 @@ def test_the_warning_of_a_dead_process_is_removed(tmp_path):
 
 def test_a_snapshot_that_is_too_large_is_not_loaded(tmp_path, monkeypatch):
     written = []
-    monkeypatch.setattr(replica._LimitedEngine, "write", lambda _, rows: written.extend(rows))
+    monkeypatch.setattr(read_cache._LimitedEngine, "write", lambda _, rows: written.extend(rows))
     monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 100_000)
-    with connect(Pages, tmp_path) as host:
-        host.once("key").execute(Pages.put, 1, 200_000)
+    with connect(Pages, tmp_path) as primary:
+        primary.once("key").execute(Pages.put, 1, 200_000)
         cli("snapshot", "--target", tmp_path)
 
         with connect(Pages, tmp_path) as worker:
@@ -170,14 +169,14 @@ def test_a_snapshot_that_is_too_large_is_not_loaded(tmp_path, monkeypatch):
     assert written == []
 
 
-def test_a_replica_that_is_too_large_from_the_start_frees_its_rows(tmp_path, monkeypatch):
-    engines, create = [], replica._LimitedEngine
+def test_a_read_cache_that_is_too_large_from_the_start_frees_its_rows(tmp_path, monkeypatch):
+    engines, create = [], read_cache._LimitedEngine
     monkeypatch.setattr(
-        replica, "_LimitedEngine", lambda *a: engines.append(create(*a)) or engines[-1]
+        read_cache, "_LimitedEngine", lambda *a: engines.append(create(*a)) or engines[-1]
     )
     monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 100_000)
-    with connect(Pages, tmp_path) as host:
-        host.execute(Pages.put, 1, 200_000)
+    with connect(Pages, tmp_path) as primary:
+        primary.execute(Pages.put, 1, 200_000)
 
         with connect(Pages, tmp_path) as worker:
             assert not is_local(worker)

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from connect.served_machines import Declared
 from support.logs import PLACES, location
 from support.polling import until
@@ -50,9 +50,9 @@ class Service(ExitStack):
 
 @pytest.fixture
 def service(request, tmp_path, monkeypatch):
-    def counted(hosting, note_lock=WorkerState.note_lock):
-        service.starts.append(hosting)
-        note_lock(hosting)
+    def counted(worker, note_lock=WorkerState.note_lock):
+        service.starts.append(worker)
+        note_lock(worker)
 
     monkeypatch.setattr(WorkerState, "note_lock", counted)
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
@@ -83,7 +83,7 @@ def test_only_the_first_worker_takes_the_node(service):
 
     assert service.starters(Shop) == 1
     assert last.execute(Shop.add) == -1
-    for one in sorted(withdrawn, key=lambda one: bool(hosting(one).node)):
+    for one in sorted(withdrawn, key=lambda one: bool(worker_state(one).node)):
         one.close()
     assert last.execute(Shop.add) == 1
     assert service.starters(Shop) == 2
@@ -103,11 +103,11 @@ def test_a_worker_deploys_unless_a_live_one_has_done_the_same(service, since):
     elif since == "its end":
         live.pop().close()
     # Otherwise one that still tries the lock could get it first.
-    until(lambda: all(hosting(one).node or hosting(one).own.primary for one in live))
+    until(lambda: all(worker_state(one).node or worker_state(one).own.primary for one in live))
 
     [second] = service.start(Shop, **({"run_tasks": False} if since == "other settings" else {}))
 
-    assert hosting(second) in service.starts
+    assert worker_state(second) in service.starts
 
 
 @pytest.mark.slow

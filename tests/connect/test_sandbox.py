@@ -140,7 +140,7 @@ async def test_a_key_expires_on_the_clock_also_across_a_close(data):
         assert await diary.once("a").execute(Diary.note, "first") == 3  # after the morning's
 
 
-def test_time_moves_while_another_connection_hosts(data):
+def test_time_moves_while_another_connection_runs_the_node(data):
     diary, other = connect(Diary, data), connect(Diary, data)
 
     with sandbox(diary, start=START) as clock:
@@ -202,7 +202,7 @@ def test_a_forked_process_is_refused(data):
         ("./data", {"host": False}, "without readonly=True or host=False"),
     ],
 )
-def test_a_connection_that_cannot_host_a_directory_is_refused(
+def test_a_connection_that_cannot_run_the_node_of_a_directory_is_refused(
     where, options, text, tmp_path, monkeypatch
 ):
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path))

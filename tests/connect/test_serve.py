@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
-from connect.hosts import election, hosting
+from connect.hosts import election, worker_state
 from connect.served_machines import STEPS, Declared, DeclaredHundreds, Plain, Shop, User
 from connect.served_machines import opened as opened
 from support.polling import until, until_async
@@ -72,7 +72,7 @@ def where(request, tmp_path):
 
 
 def is_serving(connection):
-    return hosting(connection).directory.is_served
+    return worker_state(connection).directory.is_served
 
 
 def test_a_connection_serves_for_its_block_and_can_serve_again(opened, where):
@@ -97,14 +97,14 @@ def test_the_block_of_a_connection_does_not_wait_for_the_service_that_it_starts(
 def test_only_the_outermost_call_or_a_close_ends_the_service(opened, tmp_path):
     shop = opened(Shop, tmp_path)
     shop.serve()
-    node = hosting(shop).node
+    node = worker_state(shop).node
 
     with shop.serve(), shop:
         pass
     with shop:
         pass
 
-    assert hosting(shop).node is node
+    assert worker_state(shop).node is node
     shop.close()
     assert not is_serving(shop)
 
@@ -112,7 +112,7 @@ def test_only_the_outermost_call_or_a_close_ends_the_service(opened, tmp_path):
 @pytest.mark.parametrize("machine", [Shop, Declared])
 def test_the_errors_of_a_client_name_serve_and_it_creates_nothing(opened, where, machine):
     client = opened(machine, where, timeout_s=0.1)
-    until(hosting(client).has_looked.is_set)
+    until(worker_state(client).has_looked.is_set)
     send, ask = (Shop.add, Shop.read) if machine is Shop else (b"add 1", b"total")
 
     for call in lambda: client.execute(send), lambda: client.query(ask), client.open, client.status:
@@ -344,7 +344,7 @@ def test_a_task_that_runs_at_the_end_can_send_its_command_and_runs_once(opened, 
 
     STEPS["last"] = step
     with ThreadPoolExecutor() as threads, shop.serve():
-        runner = hosting(shop).node._core.runner
+        runner = worker_state(shop).node._core.runner
         shop.execute(Shop.begin, "last")
         until(lambda: runs)
         threads.submit(lambda: until(lambda: runner._is_finishing) and is_ending.set())
@@ -362,7 +362,7 @@ def test_a_fork_does_not_inherit_serve(opened, tmp_path):
     with shop.serve() as shop:
         if not (pid := os.fork()):
             try:
-                os._exit(0 if shop.execute(Shop.add) and hosting(shop).own.is_client else 1)
+                os._exit(0 if shop.execute(Shop.add) and worker_state(shop).own.is_client else 1)
             finally:
                 os._exit(2)
 
@@ -389,13 +389,13 @@ def test_a_class_without_needs_serve_can_serve_too(opened, where):
     assert shop.execute(Plain.add) == 1
 
     with shop.serve():
-        assert hosting(shop).node is not None
+        assert worker_state(shop).node is not None
         assert shop.execute(Plain.add) == 2
 
     assert shop.execute(Plain.add) == 3
 
 
-def test_serve_deploys_although_a_script_with_the_same_code_hosts(opened, tmp_path):
+def test_serve_deploys_although_a_script_with_the_same_code_runs_the_node(opened, tmp_path):
     class Undeclared(Second, needs_serve=False):
         pass
 
@@ -479,7 +479,7 @@ def test_an_async_connection_serves_from_outside_an_event_loop(opened, tmp_path)
 
     shop.serve()
 
-    assert hosting(shop).node is not None
+    assert worker_state(shop).node is not None
     assert asyncio.run(shop.execute(Shop.add)) == 1
 
 

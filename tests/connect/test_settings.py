@@ -1,4 +1,4 @@
-"""Schedules, retention and the choice of a host, among connections with different code."""
+"""Schedules, retention and the election, among connections with different code."""
 
 from __future__ import annotations
 
@@ -65,13 +65,13 @@ def read(connection, code):
     return connection.query(connection._machine.read, code)
 
 
-def hosting(connection):
+def worker_state(connection):
     return connection._opener.dispatcher().worker
 
 
 def state_of(connection):
-    """Wait until a connection hosts the node, and return its state."""
-    return machine_of(until(lambda: hosting(connection).node)).state
+    """Wait until a connection runs the node, and return its state."""
+    return machine_of(until(lambda: worker_state(connection).node)).state
 
 
 def schedule_of(connection):
@@ -115,7 +115,7 @@ def test_an_old_standby_that_takes_over_leaves_what_a_new_worker_declares(tmp_pa
         whose(old)
         with connect(code, tmp_path, history=MONTH) as new, connect(code, tmp_path) as idle:
             whose(new)
-            until(lambda: hosting(idle).own.primary)
+            until(lambda: worker_state(idle).own.primary)
             new.close()
 
             assert (whose(old), schedule_of(old)) == ("old", "0 0 1 * *")
@@ -128,7 +128,7 @@ def test_a_script_cannot_shorten_the_retention_of_a_live_service(tmp_path):
         with connect(jobs().Jobs, tmp_path, history=DAY) as script:
             whose(script)
 
-            assert hosting(script).retention() == MONTH
+            assert worker_state(script).retention() == MONTH
 
 
 def test_a_reconnect_of_an_earlier_release_shortens_no_retention(tmp_path):
@@ -143,10 +143,10 @@ def test_a_shorter_retention_waits_for_a_command(tmp_path, caplog):
         pass
     with connect(jobs().Jobs, tmp_path, history=DAY) as service:
         read(service, "0")
-        assert hosting(service).retention() == MONTH
+        assert worker_state(service).retention() == MONTH
         assert "the shorter retention waits" in caplog.text
         whose(service)
-        assert hosting(service).retention() == DAY
+        assert worker_state(service).retention() == DAY
 
 
 @pytest.mark.parametrize(
@@ -196,14 +196,14 @@ def test_timers_deploy_a_drop_or_a_version_only_for_the_service(tmp_path, caplog
         wait_for_runs(code)
 
 
-def test_a_client_neither_hosts_nor_holds_up_a_deploy(tmp_path):
+def test_a_client_neither_runs_the_node_nor_holds_up_a_deploy(tmp_path):
     client = connect(jobs(YEARLY, "client").Jobs, tmp_path, host=False)
     with connect(jobs(name="old").Jobs, tmp_path) as old, client:
         assert (whose(client), schedule_of(old)) == ("old", "")
         old.close()
 
         with connect((code := jobs(OFTEN, "new")).Jobs, tmp_path):
-            until(lambda: hosting(client).own.primary)
+            until(lambda: worker_state(client).own.primary)
             assert whose(client) == "new"
             wait_for_runs(code)
 

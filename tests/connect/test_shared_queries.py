@@ -96,7 +96,7 @@ def is_local(notes):
     return notes.query(Notes.thread) == threading.get_ident()
 
 
-def hosting_of(notes):
+def worker_state(notes):
     return notes._dispatcher().worker
 
 
@@ -131,28 +131,30 @@ def test_every_worker_runs_its_queries_and_sees_the_commands_of_another_host(clu
     assert not is_local(cluster("a", storage, local_queries=False))
 
 
-def test_a_replica_follows_without_loading_again_unless_it_falls_behind(cluster, monkeypatch):
+def test_a_read_cache_follows_without_loading_again_unless_it_falls_behind(cluster, monkeypatch):
     loads = count_calls(monkeypatch, PrimaryLink, "rows")
     monkeypatch.setattr(feed, "_KEPT_BYTES", 20_000)
     monkeypatch.setattr(feed, "_PART_BYTES", 3000)
-    host, worker = cluster("a"), cluster("a")
+    primary, worker = cluster("a"), cluster("a")
     for _ in range(3):
-        assert host.execute(Notes.add, "x" * 2000) == worker.query(Notes.count)
+        assert primary.execute(Notes.add, "x" * 2000) == worker.query(Notes.count)
     assert len(loads) == 1
     for _ in range(10):
-        host.execute(Notes.add, "x" * 2000)
+        primary.execute(Notes.add, "x" * 2000)
     assert (worker.query(Notes.count), len(loads), is_local(worker)) == (13, 2, True)
 
 
-def test_a_large_state_stays_in_the_host_unless_local_queries_are_forced(cluster, monkeypatch):
+def test_a_large_state_stays_in_the_primary_worker_unless_local_queries_are_forced(
+    cluster, monkeypatch
+):
     monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 5000)
     cluster("a").execute(Notes.add, "x" * 10_000)
     assert not is_local(cluster("a"))
     assert is_local(cluster("a", local_queries=True))
 
 
-def test_a_host_without_a_feed_answers_the_queries_and_watches(cluster, monkeypatch):
-    host = cluster("a", local_queries=False)
+def test_a_primary_worker_without_a_feed_answers_the_queries_and_watches(cluster, monkeypatch):
+    primary = cluster("a", local_queries=False)
     missing = str(cluster.root / "missing")  # 0.3.0 has no such socket
     monkeypatch.setattr(
         PrimaryLink, "_new_client", lambda _: command_socket.CommandClient(missing, 1)
@@ -160,12 +162,12 @@ def test_a_host_without_a_feed_answers_the_queries_and_watches(cluster, monkeypa
     worker = cluster("a")
     watch = worker.watch(Notes.count)
     assert (next(watch), is_local(worker)) == (0, False)
-    assert host.execute(Notes.add) == next(watch) == worker.query(Notes.count)
+    assert primary.execute(Notes.add) == next(watch) == worker.query(Notes.count)
     watch.close()
 
 
 def test_queries_and_watches_outlast_a_purge_a_takeover_and_a_deleted_directory(cluster):
-    host, *workers = (cluster.by_url(readonly=one) for one in (False, False, False, True))
+    primary, *workers = (cluster.by_url(readonly=one) for one in (False, False, False, True))
     watches = [one.watch(Notes.count) for one in workers]
 
     def check(count):
@@ -174,11 +176,11 @@ def test_queries_and_watches_outlast_a_purge_a_takeover_and_a_deleted_directory(
         assert all(map(is_local, workers))
 
     check(1)
-    on_node(host, purge)
+    on_node(primary, purge)
     check(2)
-    host.close()
+    primary.close()
     check(3)
-    directory = hosting_of(workers[0]).directory
+    directory = worker_state(workers[0]).directory
     shutil.rmtree(directory.path, ignore_errors=True)
     until(directory.peers_socket.exists)
     check(4)
@@ -233,11 +235,11 @@ async def test_an_async_connection_sees_its_own_commands(cluster):
         await watch.aclose()
 
 
-@pytest.mark.parametrize("role", ["host", "worker", "readonly"])
+@pytest.mark.parametrize("role", ["primary", "worker", "readonly"])
 def test_a_node_that_is_cut_off_stops_answering_after_the_bound(cluster, monkeypatch, role):
     cluster("a")
     options = {"readonly": role == "readonly", "max_staleness_s": 600}
-    notes = cluster("b" if role == "host" else "a", **options)
+    notes = cluster("b" if role == "primary" else "a", **options)
     assert notes.query(Notes.count) == 0
     barriers = notes._local()._barriers
     with monkeypatch.context() as patch:
@@ -275,7 +277,7 @@ def test_a_read_only_url_shows_the_past_and_refuses_another_application(cluster,
         cluster.by_url(Other, readonly=True)
 
 
-def test_a_replica_is_loaded_again_if_the_node_has_another_history(cluster):
+def test_a_read_cache_is_loaded_again_if_the_node_has_another_history(cluster):
     cluster("a").execute(Notes.add)
     worker = cluster("a", max_staleness_s=600)
     assert worker.query(Notes.count) == 1
@@ -345,9 +347,12 @@ def test_a_read_only_query_that_has_waited_gets_no_second_timeout(cluster, monke
 
 
 def test_a_directory_accepts_a_staleness_and_is_never_stale(tmp_path):
-    with connect(Notes, tmp_path) as host, connect(Notes, tmp_path, max_staleness_s=600) as worker:
+    with (
+        connect(Notes, tmp_path) as primary,
+        connect(Notes, tmp_path, max_staleness_s=600) as worker,
+    ):
         for _ in range(2):
-            assert host.execute(Notes.add) == worker.query(Notes.count)
+            assert primary.execute(Notes.add) == worker.query(Notes.count)
 
 
 @pytest.mark.parametrize("bound", [-1, float("nan"), float("inf"), True, "1", None])

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from connect.served_machines import Declared, DeclaredHundreds, Shop
 from support.logs import PLACES, location
 from support.polling import until
@@ -146,7 +146,7 @@ def test_a_waiting_worker_takes_over_from_a_killed_one(workers, tmp_path):
         loader.kill()
 
         serving.result()
-        assert hosting(worker).node is not None
+        assert worker_state(worker).node is not None
 
 
 def test_serve_waits_while_the_earlier_release_saves(workers):

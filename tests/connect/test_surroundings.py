@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from decimal import Decimal
 
 import pytest
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from support.applications import builder, node_of
 from support.polling import until
 from support.site import site
@@ -196,15 +196,15 @@ async def test_a_call_runs_in_its_callers_decimal_context(tmp_path):
     async with node_of(SITE, tmp_path) as node:
         with decimal.localcontext(prec=2):
             await node.execute(SITE.do, third)
-    with connect(SITE, tmp_path) as host, connect(SITE, tmp_path) as standby:
-        for digits, connection in enumerate([host, standby, standby.once("key")], 3):
+    with connect(SITE, tmp_path) as primary, connect(SITE, tmp_path) as standby:
+        for digits, connection in enumerate([primary, standby, standby.once("key")], 3):
             with decimal.localcontext(prec=digits, rounding=decimal.ROUND_DOWN):
                 connection.execute(SITE.do, third)
-                assert host.query(SITE.show, "Decimal(2) / 3") == repr(Decimal(2) / 3)
-        host.execute(SITE.do, "import decimal; decimal.getcontext().prec = 1")
-        host.execute(SITE.do, third)
+                assert primary.query(SITE.show, "Decimal(2) / 3") == repr(Decimal(2) / 3)
+        primary.execute(SITE.do, "import decimal; decimal.getcontext().prec = 1")
+        primary.execute(SITE.do, third)
 
-        observed = host.query(SITE.show, "[one.name for one in self.queue]")
+        observed = primary.query(SITE.show, "[one.name for one in self.queue]")
 
     assert observed == repr(["0.67", "0.666", "0.6666", "0.66666", str(Decimal(2) / 3)])
 
@@ -287,7 +287,7 @@ def test_a_directory_that_is_gone_is_not_begun_anew(tmp_path):
         with pytest.raises((ClientError, DataLossError)):
             while True:
                 service.execute(SITE.do, ADD)
-        until(lambda: hosting(service).own.failure)
+        until(lambda: worker_state(service).own.failure)
         with pytest.raises(DataLossError, match="was deleted or emptied while this process"):
             service.once("key").execute(SITE.do, ADD)
 

@@ -163,7 +163,7 @@ def calls(text):
     return {key[1:]: n for key, n in samples(text).items() if key[0].endswith("calls_total") and n}
 
 
-def host(directory, output):
+def primary(directory, output):
     provider = TracerProvider()
     exporter = ConsoleSpanExporter(
         out=Path(output).open("a"),  # noqa: SIM115
@@ -177,7 +177,7 @@ def host(directory, output):
 
 
 @contextmanager
-def other_host(directory, output):
+def other_primary(directory, output):
     arguments = [sys.executable, __file__, str(directory), str(output)]
     environment = {"PYTHONPATH": str(Path(__file__).parents[1])}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -189,7 +189,7 @@ def other_host(directory, output):
 @pytest.mark.slow
 def test_one_trace_spans_a_request_another_process_and_a_task(tmp_path, start_tracing):
     output = tmp_path / "spans"
-    with other_host(tmp_path / "d", output), connect(Stall, tmp_path / "d", host=False) as stall:
+    with other_primary(tmp_path / "d", output), connect(Stall, tmp_path / "d", host=False) as stall:
         finished = start_tracing()
         with tracer().start_as_current_span("request"):
             stall.execute(Stall.sell, SECRET)
@@ -404,4 +404,4 @@ def test_nothing_imports_opentelemetry(tmp_path):
 
 
 if __name__ == "__main__":
-    host(*sys.argv[1:])
+    primary(*sys.argv[1:])

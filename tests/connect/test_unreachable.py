@@ -57,7 +57,7 @@ def error_of(call, *arguments):
 
 
 @pytest.mark.parametrize("has_started", [False, True])
-def test_the_host_and_its_workers_name_the_cause(on, unplug, tmp_path, has_started):
+def test_the_primary_worker_and_the_others_name_the_cause(on, unplug, tmp_path, has_started):
     workers = [on("a", timeout_s=0.3), on("a", timeout_s=0.3)]
     for one in workers * has_started:
         until(partial(has_opened, one))

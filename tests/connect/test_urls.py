@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from connect.directories import delete_at_once
-from connect.hosts import hosting, until_stepped
+from connect.hosts import until_stepped, worker_state
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until
 from support.urls import Counter
@@ -43,7 +43,7 @@ def delete_log(tmp_path):
 
 
 def core(connection):
-    return core_of(hosting(connection).node)
+    return core_of(worker_state(connection).node)
 
 
 def test_hosts_and_workers_share_a_url_and_need_no_disk(on, tmp_path, caplog):
@@ -75,7 +75,7 @@ def test_a_cache_may_vanish_while_it_is_in_use(on, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_host_whose_cache_was_deleted_leaves_that_of_the_next_alone(on, url):
+def test_a_primary_worker_whose_cache_was_deleted_leaves_that_of_the_next_alone(on, url):
     (first := on("a")).execute(Counter.add)
     directory = core(first).directory
     delete_at_once(directory.path)
@@ -172,7 +172,7 @@ def test_a_running_process_begins_no_other_log_without_its_cache(on, tmp_path, i
     if is_replaced:
         on("b").open()
     delete_at_once(tmp_path / "a")
-    until_stepped(running, lambda: hosting(running).own.failure)
+    until_stepped(running, lambda: worker_state(running).own.failure)
     with pytest.raises(DataLossError, match="deleted or replaced"):
         running.execute(Counter.add)
     assert (tmp_path / "log.db").exists() == is_replaced
@@ -230,7 +230,7 @@ def test_the_log_remembers_the_retention_for_hosts_without_one(on):
 
 
 @pytest.mark.slow
-def test_a_retention_that_a_full_store_has_refused_is_stored_by_the_next_host(on, url):
+def test_a_retention_that_a_full_store_has_refused_is_stored_by_the_next_primary_worker(on, url):
     with on("a", history=HistorySection("30d"), host=True) as service:
         until(lambda: core(service).log.retention.set_ns)
     resolve(url).store_history(HistorySection("1h"))  # as a waiting worker does
@@ -242,9 +242,9 @@ def test_a_retention_that_a_full_store_has_refused_is_stored_by_the_next_host(on
 @pytest.mark.slow
 def test_a_script_that_only_reads_gives_up_no_history_in_a_full_store(on):
     with on("a", history=HistorySection("1h")) as script:
-        assert hosting(script).new_retention() is None
+        assert worker_state(script).new_retention() is None
         script.execute(Counter.add)
-        assert hosting(script).new_retention() == HistorySection("1h")
+        assert worker_state(script).new_retention() == HistorySection("1h")
 
 
 def test_unused_caches_are_deleted_and_nothing_else(on, url):
@@ -291,7 +291,7 @@ def test_a_cache_root_that_is_a_link_is_refused(url, tmp_path):
         ("mysql://me:hunter2@here/x", r"no installed log takes mysql:// \(installed: .*lite://"),
         (Path("lite://me:hunter2@here/x"), "expected a URL as a str"),
         (b"lite://me:hunter2@here/x", "expected a path, a URL"),
-        (["lite://me:hunter2@here/x"], "expected HOST:PORT"),
+        (["lite://me:hunter2@here/x"], "expected PRIMARY:PORT"),
         (NodeConfig(log=LogSection(url="me:hunter2@here")), "log.url: expected a URL"),
         (NodeConfig(log=LogSection("nats", url="lite://me:hunter2@here/x")), "log.engine is"),
         (NodeConfig(log=LogSection(options={"path": "y"}, url="lite://here/x")), "another value"),

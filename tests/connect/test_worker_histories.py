@@ -112,7 +112,7 @@ class Service:
             self.keep([new] if is_final else self.workers[-3:])
 
     async def roll_back(self, code):
-        """Start a worker with older code; it may not host until the others have gone."""
+        """Start a worker with older code; it may not run the node until the others have gone."""
         history, new = self.history, self.spawn(code)
         history.model.leaving |= code.unique
         await self.write_beside(history.write(new, 3))
@@ -170,7 +170,7 @@ async def test_old_and_new_workers_lose_no_value(tmp_path, seed):
             code, chance = history.next_code(), rng.random()
             refusals = await history.predict(code, service.data_dir)
             if code.version < history.model.stored.version:
-                continue  # it would only call the host
+                continue  # it would only call the primary worker
             if refusals or chance < 0.5:
                 is_rollback = history.model.is_older(code) and not refusals
                 await (service.roll_back if is_rollback else service.start)(code)

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from connect.hosts import hosting
+from connect.hosts import worker_state
 from support.polling import until
 
 from dengine_sm import connect
@@ -28,7 +28,7 @@ def test_the_node_stays_out_of_the_web_worker_across_a_restart(tmp_path):
                 try:
                     until((tmp_path / "data/log").exists)
                     assert worker.execute(b"5") == total
-                    assert hosting(worker).node is None
+                    assert worker_state(worker).node is None
                 finally:
                     service.terminate()
             assert service.returncode == 0

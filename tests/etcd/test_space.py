@@ -128,12 +128,12 @@ async def test_a_backup_that_overlaps_the_switch_of_states_succeeds(
     async def back_up() -> bytes:
         return b"".join([piece async for piece in node.backup()])
 
-    async def replace_during_a_backup(host: Defragmenter, *arguments: Any) -> None:
+    async def replace_during_a_backup(defragmenter: Defragmenter, *arguments: Any) -> None:
         await node.propose(encode_command(Put(b"key", b"1")))
         monkeypatch.setattr("dengine_sm.storage._machine.write_blocks", write_later)
         backups.append(asyncio.create_task(back_up()))
         await is_pinned.wait()
-        await replace(host, *arguments)
+        await replace(defragmenter, *arguments)
 
     monkeypatch.setattr(Defragmenter, "_replace", replace_during_a_backup)
     async with node_on(tmp_path, "journal") as node:

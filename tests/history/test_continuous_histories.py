@@ -69,7 +69,7 @@ class Service:
                 case [number, word]:
                     assert self.acknowledged.setdefault(int(number), word) == word
                 case [pid]:
-                    self.host = int(pid)
+                    self.primary_pid = int(pid)
                     return
                 case []:
                     assert worker.wait() == -9
@@ -85,7 +85,7 @@ class Service:
     def step(self, name):
         print(name, self.look())
         if name == "kill":
-            self.write([one for one in self.workers if one.pid == self.host])
+            self.write([one for one in self.workers if one.pid == self.primary_pid])
             self.workers.append(self.spawn())
         elif name == "snapshot":
             cli("backup", self.data.with_suffix(".tar"), "--target", self.data)

@@ -78,7 +78,7 @@ class Site:
             log._machine_description = None
         return node
 
-    async def visit(self, *arguments, **options):
+    async def start_and_stop(self, *arguments, **options):
         async with self.node(*arguments, **options):
             pass
 
@@ -118,7 +118,7 @@ async def test_another_application_is_refused_without_a_trace(site, first, secon
         end = core_of(node).log.position.sequence
 
         with pytest.raises(ConfigError, match=f"(?=.*a log of its own).*{advice}"):
-            await site.visit(second)
+            await site.start_and_stop(second)
 
         assert len((await node.describe_log())["nodes"]) == 1
         await core_of(node).log.read_barrier()
@@ -131,14 +131,14 @@ async def test_another_application_is_refused_without_a_trace(site, first, secon
     [(Books, Novels), (Books, StrictBooks), ("memory", "file")],
 )
 async def test_the_same_application_is_accepted_under_another_name(site, caplog, first, second):
-    await site.visit(first)
-    await site.visit(second)
+    await site.start_and_stop(first)
+    await site.start_and_stop(second)
 
     assert "of its own" not in caplog.text
 
 
 async def test_the_header_follows_a_custom_machine_that_was_renamed(site):
-    await site.visit(InMemory)
+    await site.start_and_stop(InMemory)
     async with site.node(RenamedCounter) as node:
         await node.propose(b"one")
         await node.take_snapshot()
@@ -148,8 +148,8 @@ async def test_the_header_follows_a_custom_machine_that_was_renamed(site):
 
 
 async def test_classes_without_a_format_only_get_a_warning(site, caplog):
-    await site.visit(Unnamed)
-    await site.visit(OtherUnnamed)
+    await site.start_and_stop(Unnamed)
+    await site.start_and_stop(OtherUnnamed)
 
     assert "Only a snapshot_format tells" in caplog.text
 
@@ -158,7 +158,9 @@ async def test_of_two_applications_that_start_together_one_gets_the_log(site):
     await (store := Unsynced(site.path)).open("")
     await store.close()
 
-    ends = await asyncio.gather(site.visit(Books), site.visit(Tickets), return_exceptions=True)
+    ends = await asyncio.gather(
+        site.start_and_stop(Books), site.start_and_stop(Tickets), return_exceptions=True
+    )
 
     assert {type(one) for one in ends} == {type(None), ConfigError}
 
@@ -170,27 +172,27 @@ async def test_the_place_outlasts_the_trimming_of_the_log(site):
             await node.take_snapshot()
 
     with pytest.raises(ConfigError, match="created with search_path=production, but this URL has"):
-        await site.visit(Books, "staging")
+        await site.start_and_stop(Books, "staging")
     assert site.headers() < 4
 
 
 @pytest.mark.parametrize(("first", "second"), [("", "staging"), ("production", "")])
 async def test_a_place_on_one_side_only_is_a_warning(site, caplog, first, second):
-    await site.visit(Books, first)
-    await site.visit(Books, second)
+    await site.start_and_stop(Books, first)
+    await site.start_and_stop(Books, second)
 
     assert "no search_path" in caplog.text
     with pytest.raises(ConfigError, match="strict=True"):
-        await site.visit(StrictBooks, second)
+        await site.start_and_stop(StrictBooks, second)
 
 
 async def test_a_log_of_an_earlier_release_only_warns(site, caplog):
-    await site.visit(Books, has_headers=False)
-    await site.visit(Books, "production", create=False)
+    await site.start_and_stop(Books, has_headers=False)
+    await site.start_and_stop(Books, "production", create=False)
     assert "of its own" not in caplog.text
 
-    await site.visit(StrictBooks, "staging")
-    await site.visit(Tickets, "production")
+    await site.start_and_stop(StrictBooks, "staging")
+    await site.start_and_stop(Tickets, "production")
 
     assert "is also used with search_path=production" in caplog.text
     assert "holds the data of 'machine Books'" in caplog.text
@@ -202,7 +204,7 @@ async def test_a_log_without_data_is_not_begun_where_creating_is_forbidden(site,
     await store.close()
 
     with pytest.raises(CommitLogError, match="has no data yet"):
-        await site.visit(Books, create=False)
+        await site.start_and_stop(Books, create=False)
 
     await seed_log(site.log(), snapshot)
     async with site.node(Books, create=False) as node:
@@ -218,14 +220,14 @@ async def test_an_interrupted_seed_keeps_nodes_out_and_resumes(site, snapshot, m
         patch.setattr(SnapshotManifest, step, interrupt)
         await seed_log(site.log("production"), snapshot)
     with pytest.raises(CommitLogError, match=r"still being filled.*repeat it"):
-        await site.visit(Books, "production")
+        await site.start_and_stop(Books, "production")
 
     await seed_log(site.log("production"), snapshot)
 
     async with site.node(Books, "production") as node:
         assert await node.execute(Books.sell) == 2
     with pytest.raises(ConfigError, match="was created with search_path=production"):
-        await site.visit(Books, "staging")
+        await site.start_and_stop(Books, "staging")
 
 
 async def test_a_seed_that_a_node_overtakes_leaves_the_log_to_it(site, snapshot, monkeypatch):
@@ -233,7 +235,7 @@ async def test_a_seed_that_a_node_overtakes_leaves_the_log_to_it(site, snapshot,
 
     async def after_a_node(manifest, is_filling):
         if is_filling:
-            await site.visit(Books)
+            await site.start_and_stop(Books)
         await set_filling(manifest, is_filling)
 
     monkeypatch.setattr(SnapshotManifest, "set_filling", after_a_node)

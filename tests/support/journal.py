@@ -18,7 +18,7 @@ class Journal(Machine):
         return self.count
 
     @command
-    def host(self) -> int:
+    def primary_pid(self) -> int:
         return os.getpid()
 
     @query
@@ -27,7 +27,10 @@ class Journal(Machine):
 
 
 def main(data_dir, backup):
-    """For each line of words, append them, and print the number of each; then the host's pid."""
+    """For each line of words, append them, and print the number of each.
+
+    After each line, print the pid of the primary worker.
+    """
     config = NodeConfig(
         NodeSection(data_dir=data_dir),
         snapshot=SnapshotSection(min_log_bytes=4000),
@@ -37,4 +40,4 @@ def main(data_dir, backup):
         for line in sys.stdin:
             for word in line.split():
                 print(journal.execute(Journal.append, word), word, flush=True)
-            print(journal.execute(Journal.host), flush=True)
+            print(journal.execute(Journal.primary_pid), flush=True)

@@ -60,7 +60,7 @@ def dengine_sm_backends():
 
 if __name__ == "__main__":
     with connect(Sum, sys.argv[1], host=True):
-        print("hosting", flush=True)
+        print("primary", flush=True)
         sys.stdin.read()
 
 

@@ -113,11 +113,11 @@ class Server:
                 if "resource_tracker" not in " ".join(child.cmdline()):
                     yield child
 
-    def worker(self, *, hosting: bool) -> psutil.Process | None:
+    def worker(self, *, is_primary: bool) -> psutil.Process | None:
         data = str(self.directory / "data/log")
         for child in self.workers():
             with suppress(psutil.Error):
-                if hosting == any(file.path.startswith(data) for file in child.open_files()):
+                if is_primary == any(file.path.startswith(data) for file in child.open_files()):
                     return child
         return None
 
@@ -191,7 +191,7 @@ def serving(
 
 
 def sell(server: Server, seats: int, kills: int) -> list[float]:
-    """Kill the host in two rounds of three; return how long each of its takeovers took."""
+    """Kill the primary worker in two rounds of three; return how long each takeover took."""
     buyers = [Buyer.of(seat) for seat in range(2, seats + 1) for _ in range(2)]
     takeovers = []
     server.wait_for_workers()
@@ -200,12 +200,12 @@ def sell(server: Server, seats: int, kills: int) -> list[float]:
         for number in range(kills):
             batch = 2 * buyers[len(buyers) * number // kills : len(buyers) * (number + 1) // kills]
             random.shuffle(batch)
-            hosting = server.kind == "reload" or number % 3 != 1
-            victim = until(partial(server.worker, hosting=hosting), "a worker")
+            is_primary = server.kind == "reload" or number % 3 != 1
+            victim = until(partial(server.worker, is_primary=is_primary), "a worker")
             requests = [pool.submit(server.book, buyer) for buyer in batch]
             random.choice(requests[: len(requests) // 2]).result()
             took_s = server.kill(victim)
-            takeovers += [took_s] if hosting else []
+            takeovers += [took_s] if is_primary else []
             if server.kind == "reload":  # and an ordinary reload, with requests under way
                 requests += [pool.submit(server.book, buyer) for buyer in batch]
                 server.edit()
@@ -247,7 +247,7 @@ def run(kind: str, directory: Path, seats: int, kills: int) -> str:
     return (
         f"{kind}: {seats} of {seats} seats sold, each with one receipt; {len(server.answers)} "
         f"answers, {server.broken_requests} broken requests; {kills} kills, {len(takeovers)} of "
-        f"the host; takeover: median {statistics.median(takeovers):.2f} s, "
+        f"the primary worker; takeover: median {statistics.median(takeovers):.2f} s, "
         f"longest {max(takeovers):.2f} s"
     )
 

@@ -39,7 +39,7 @@ class Tickets(Machine):
 
     @command
     def remind(self, file: str, gate: str) -> None:
-        """Write the host's pid to a file, once another file exists."""
+        """Write the primary worker's pid to a file, once another file exists."""
         if os.path.exists(gate):
             after_commit(write_pid, file)
         else:
@@ -54,7 +54,7 @@ class Tickets(Machine):
         return self.sold // people
 
     @command
-    def host(self) -> int:
+    def primary_pid(self) -> int:
         return os.getpid()
 
 

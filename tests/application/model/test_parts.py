@@ -258,7 +258,7 @@ def test_a_script_adds_a_command_while_the_service_runs(tmp_path):
         assert service.query(Inventory.free, "chair") == 6
 
 
-def test_a_subclass_keeps_hosting_when_its_base_connects_later(tmp_path):
+def test_a_subclass_keeps_the_node_when_its_base_connects_later(tmp_path):
     class More(Site):
         @command
         def count(self) -> int:

@@ -191,7 +191,7 @@ async def test_a_command_cancels_no_periodic_timer(tmp_path, statement):
         assert (code.runs, await node.query(code.Jobs.planned)) == (["01 01:00"], 1)
 
 
-def test_a_host_that_has_only_queried_ends_no_schedule_that_is_not_due(tmp_path):
+def test_a_primary_worker_that_has_only_queried_ends_no_schedule_that_is_not_due(tmp_path):
     yearly, other = jobs("@cron('0 0 1 1 *')").Jobs, jobs("", name="other").Jobs
     with connect(yearly, tmp_path) as connection:
         connection.execute(yearly.touch)
@@ -203,7 +203,7 @@ def test_a_host_that_has_only_queried_ends_no_schedule_that_is_not_due(tmp_path)
         assert (before, connection.query(other.planned)) == (1, 0)
 
 
-async def test_a_host_that_has_only_queried_ends_no_schedule_with_a_missed_run(tmp_path):
+async def test_a_primary_worker_that_has_only_queried_ends_no_schedule_with_a_missed_run(tmp_path):
     code, other = jobs(HOURLY), jobs("", name="other").Jobs
     await run_for(code, tmp_path, clock_at(datetime(2020, 1, 1, tzinfo=UTC)), 0)
 

@@ -423,8 +423,8 @@ def test_the_frames_of_another_process_reach_sentry_and_traceback(tmp_path, even
         "with dengine_sm.connect(Billing, sys.argv[1]) as billing:\n"
         "    print(billing.execute(Billing.add, 'basic')); threading.Event().wait()"
     )
-    with python("-c", source, str(tmp_path)) as host:
-        assert host.stdout.readline()
+    with python("-c", source, str(tmp_path)) as primary:
+        assert primary.stdout.readline()
         with connect(Billing, tmp_path) as billing:
             for send, call in (billing.execute, Billing.charge), (billing.query, Billing.quote):
                 with pytest.raises(CommandFailed) as caught:

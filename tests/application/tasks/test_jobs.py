@@ -121,8 +121,8 @@ def test_a_directory_without_data_is_named(tmp_path, monkeypatch):
 
     (tmp_path / ".connect").mkdir()
     monkeypatch.chdir(tmp_path / ".connect")
-    with socket.socket(socket.AF_UNIX) as left_by_a_killed_host:
-        left_by_a_killed_host.bind("node")
+    with socket.socket(socket.AF_UNIX) as left_by_a_killed_primary:
+        left_by_a_killed_primary.bind("node")
 
     assert expected in refusal(tmp_path, "timers", "cancel", 1)
     assert expected in refusal(tmp_path, "status")
