@@ -42,6 +42,10 @@ class SortsTheKeys(Tally):
 
 
 class ReadsOneByOne(Tally):
+    async def apply_chunk(self, chunk):
+        time.sleep(0.003)  # otherwise, on a busy computer, all chunks may precede the first read
+        return await super().apply_chunk(chunk)
+
     def get_many(self, keys):
         return [time.sleep(0.002) or self.get(key) for key in keys]
 
