@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from decimal import Decimal
 
 import pytest
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from support.applications import builder, node_of
 from support.polling import until
 from support.site import site

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from connect.directories import delete_at_once
-from connect.hosts import until_stepped, worker_state
+from connect.election_clock import until_stepped, worker_state
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until
 from support.urls import Counter

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from support.polling import until
 
 from dengine_sm import connect

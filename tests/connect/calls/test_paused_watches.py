@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 
 import pytest
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from connect.served_machines import Declared, Shop, opened  # noqa: F401 - a fixture
 from support.logs import LOGS, LogServer
 from support.polling import until_async

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from connect.custom_connections import data as data
 from connect.custom_connections import opened as opened
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from support.polling import until
 from support.sums import Sum
 

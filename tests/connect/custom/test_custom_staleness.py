@@ -7,7 +7,7 @@ import threading
 import pytest
 from connect.custom_connections import configured
 from connect.custom_connections import opened as opened
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from support.lines import Lines
 from support.polling import until_async
 from support.sums import Sum

@@ -206,7 +206,7 @@ def test_the_server_ends_with_one_short_report(tmp_path, format):
 
     ended = subprocess.run(
         command,
-        cwd=Path(__file__).parents[1],
+        cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
         timeout=60,

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
-from connect.hosts import election, worker_state
+from connect.election_clock import election, worker_state
 from connect.served_machines import STEPS, Declared, DeclaredHundreds, Plain, Shop, User
 from connect.served_machines import opened as opened
 from support.polling import until, until_async

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from connect.variants import HOLD, Counter, Worker, entered, gate
 from connect.variants import connecting as connecting
 from connect.variants import machine as machine

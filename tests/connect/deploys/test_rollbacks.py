@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from connect.served_machines import Declared
 from support.logs import PLACES, location
 from support.polling import until

@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 
 import attrs
 import pytest
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from connect.site_calls import do, show
 from support.cli import cli
 from support.index_builds import FILL, UNIQUE, gate

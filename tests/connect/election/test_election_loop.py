@@ -3,7 +3,7 @@
 import math
 
 from connect.directories import delete_at_once
-from connect.hosts import pause_of, step, worker_state
+from connect.election_clock import pause_of, step, worker_state
 from support.polling import until
 from support.site import site
 

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from connect.hosts import election, worker_state
+from connect.election_clock import election, worker_state
 from support.polling import until
 from support.sums import Sum
 from support.urls import url as url

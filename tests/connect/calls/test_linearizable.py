@@ -2,7 +2,7 @@
 
 They share one directory, or a log on etcd with two workers in each of two directories.
 
-For a longer run: `DENGINE_SM_EFFORT=50 pytest tests/connect/test_linearizable.py`.
+For a longer run: `DENGINE_SM_EFFORT=50 pytest tests/connect/calls/test_linearizable.py`.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ def check_history(tmp_path, data_dirs, log, backend):
     # Not forked from here: an earlier test may have started the threads of RocksDB.
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["dengine_sm.client", "dengine_sm.server", "pytest"])
-    target = import_module("connect.test_linearizable").work
+    target = import_module("connect.calls.test_linearizable").work
 
     def start(slot):
         name = f"{slot}-{next(starts)}"

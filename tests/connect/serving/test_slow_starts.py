@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from connect.served_machines import Declared, DeclaredHundreds, Shop
 from support.logs import PLACES, location
 from support.polling import until

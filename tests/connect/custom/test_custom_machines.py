@@ -13,7 +13,7 @@ from connect.custom_connections import configured
 from connect.custom_connections import data as data
 from connect.custom_connections import opened as opened
 from connect.custom_connections import where as where
-from connect.hosts import election, pause_of, step, worker_state
+from connect.election_clock import election, pause_of, step, worker_state
 from support.cli import cli
 from support.polling import until
 from support.sums import Hundreds, Sum

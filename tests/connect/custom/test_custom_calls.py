@@ -15,7 +15,7 @@ import pytest
 from connect.custom_connections import data as data
 from connect.custom_connections import opened as opened
 from connect.custom_connections import where as where
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from support.polling import skip_time, until, until_async
 from support.sums import Sum
 from support.urls import url as url

@@ -3,7 +3,7 @@
 import math
 import os
 
-from connect.hosts import worker_state
+from connect.election_clock import worker_state
 from support.sums import Sum
 
 from dengine_sm import connect
