@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dengine_sm._serving.quota import NO_SPACE_TEXT, is_disk_full
 from dengine_sm.errors import (
     CommitLogError,
     CorruptionError,
@@ -11,7 +12,6 @@ from dengine_sm.errors import (
     RevisionError,
     UnsupportedError,
 )
-from dengine_sm.etcd._quota import NO_SPACE_TEXT, is_disk_full
 from dengine_sm.kv import _results
 from dengine_sm.node import CutOffError
 from dengine_sm.rpc import RpcError, Status

@@ -6,12 +6,12 @@ import hashlib
 from collections.abc import Awaitable
 from typing import Any
 
+from dengine_sm._serving.commands import Commands
+from dengine_sm._serving.feed import Feed
+from dengine_sm._serving.quota import Space, adds_data
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import UnsupportedError
-from dengine_sm.etcd._commands import Commands
 from dengine_sm.etcd._errors import error, rejection
-from dengine_sm.etcd._feed import Feed
-from dengine_sm.etcd._quota import Space, adds_data
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import (
     Change,

@@ -9,9 +9,9 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._serving.feed import Watcher
 from dengine_sm.errors import RevisionError
 from dengine_sm.etcd._errors import refusal, rejection
-from dengine_sm.etcd._feed import Watcher
 from dengine_sm.etcd._store import Store
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event

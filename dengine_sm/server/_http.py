@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 import attrs
 
 from dengine_sm._base.json_text import dumps
+from dengine_sm._serving.quota import Space, is_disk_full
 from dengine_sm.errors import (
     CommitLogError,
     DEngineError,
@@ -16,7 +17,6 @@ from dengine_sm.errors import (
     QueryError,
     UnsupportedError,
 )
-from dengine_sm.etcd._quota import Space, is_disk_full
 from dengine_sm.rpc import RpcError, Status
 
 PREFIX = "/machine/"

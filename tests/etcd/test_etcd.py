@@ -15,10 +15,10 @@ from support.disk import Disk
 from support.polling import until_async
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig
+from dengine_sm._serving import feed
 from dengine_sm.api import node_pb2
 from dengine_sm.client import Client as OwnClient
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd import _feed as feed
 from dengine_sm.etcd import _services
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import _execution, _reads

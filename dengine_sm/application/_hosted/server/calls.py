@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from dengine_sm._base import tracing
+from dengine_sm._serving.quota import Space
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application._model.operations import Parsed, Query
 from dengine_sm.application._runtime.read_set import ReadSet
@@ -14,7 +15,6 @@ from dengine_sm.application.failures import CommandFailed, Rejected
 from dengine_sm.application.text import describe, message_of, parse_arguments, shown_result, to_json
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import DEngineError
-from dengine_sm.etcd._quota import Space
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, read_machine
 from dengine_sm.rpc import RpcError, Status
