@@ -95,9 +95,9 @@ from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.signatures import attribute, mismatches
 from dengine_sm._base.threads import awaited
+from dengine_sm._identity import is_copy
 from dengine_sm.errors import CorruptionError, NotRunningError
 from dengine_sm.files import storage_errors, sync_tree
-from dengine_sm.storage._identity import is_copy
 
 _SyncOrAsync = Awaitable[None] | None
 """The result of a method that may be a `def` or an `async def`."""

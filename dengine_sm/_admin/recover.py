@@ -26,7 +26,8 @@ import attrs
 
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._capabilities import Capabilities
+from dengine_sm._identity import identity_of
 from dengine_sm._loader.source import MachineSource, snapshot_into
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, StateMachine
@@ -48,7 +49,6 @@ from dengine_sm.node._state.data_directory import DataDirectory, hand_to_owner
 from dengine_sm.node._state.formats import EarlierDirectory, is_first_release, refuse_foreign
 from dengine_sm.node._state.rebuild import begin_state, versions_of
 from dengine_sm.snapshots import SnapshotStore
-from dengine_sm.storage._identity import identity_of
 
 logger = logging.getLogger("dengine_sm.node")
 

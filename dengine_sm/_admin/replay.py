@@ -23,11 +23,11 @@ from dengine_sm._base.library_errors import is_error
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.short_traceback import one_line
 from dengine_sm._base.source_lines import raised_at
+from dengine_sm._capabilities import Capabilities
 from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import NO_START, InDirectory, first_format, read_errors
-from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm._loader.source import MachineSource, install_into
-from dengine_sm._loader.traits import traits_of
+from dengine_sm._traits import traits_of
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import ApplyResult, LogId, StateMachine
 from dengine_sm.entries import EntryBlock

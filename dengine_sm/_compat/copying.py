@@ -13,6 +13,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.threads import in_thread
+from dengine_sm._identity import states_under
 from dengine_sm._loader.load import backend_source
 from dengine_sm._loader.source import MachineSource, format_of, install_into, snapshot_into
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
@@ -21,7 +22,6 @@ from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors, sync_path, sync_tree
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.snapshots import SnapshotStore
-from dengine_sm.storage._identity import states_under
 
 _MARKER = "dengine-sm-copy.lock"
 """The name of a file that tells the work directory of a killed copy from a directory of the user.

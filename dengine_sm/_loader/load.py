@@ -10,7 +10,7 @@ import attrs
 
 from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._base.source_lines import raised_at
-from dengine_sm._loader.capabilities import engine_of
+from dengine_sm._capabilities import engine_of
 from dengine_sm._loader.discovery import find, installed_spelling
 from dengine_sm._loader.hooks import Backend, LogBackend
 from dengine_sm._loader.options import structure_options

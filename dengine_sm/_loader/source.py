@@ -10,13 +10,13 @@ import attrs
 
 from dengine_sm._base.format_names import as_custom, as_declared, is_built_in
 from dengine_sm._base.scratch import scratch_directory
-from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._capabilities import Capabilities
+from dengine_sm._identity import create_identity, identity_of, states_under
 from dengine_sm._loader.structure import check_can_install
-from dengine_sm._loader.traits import traits_of
 from dengine_sm._simple.boundary import adapted
+from dengine_sm._traits import traits_of
 from dengine_sm.contract import SnapshotMetadata, StateMachine, Survives, destroy_method
 from dengine_sm.files import remove_directory
-from dengine_sm.storage._identity import create_identity, identity_of, states_under
 
 _ANSWERS_BYTES = 64 << 20
 """The limit for the large answers of one chunk, so that a few commands cannot exhaust the memory.

@@ -15,7 +15,7 @@ from dengine_sm._base.signatures import (
     stubs_in,
 )
 from dengine_sm._base.source_lines import defined_at
-from dengine_sm._loader.capabilities import check_capabilities
+from dengine_sm._capabilities import check_capabilities
 from dengine_sm.contract import StateMachine
 from dengine_sm.errors import ContractViolationError
 from dengine_sm.log.contract import CommitLog, SharedCommitLog

@@ -21,7 +21,8 @@ from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute
 from dengine_sm._base.source_lines import defined_at, raised_at, running_at
 from dengine_sm._base.threads import awaited
-from dengine_sm._loader.capabilities import length_of
+from dengine_sm._capabilities import length_of
+from dengine_sm._identity import create_identity
 from dengine_sm._loader.source import format_of, install_into
 from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
 from dengine_sm._simple.boundary import authors_object
@@ -36,7 +37,6 @@ from dengine_sm.contract import (
 )
 from dengine_sm.errors import NotRunningError
 from dengine_sm.snapshots import checksum_of
-from dengine_sm.storage._identity import create_identity
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
 from dengine_sm.storage._scenarios import scenarios, short_history
 from dengine_sm.storage.engine import (

@@ -20,7 +20,7 @@ from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import awaited, in_thread
-from dengine_sm._loader.traits import traits_of
+from dengine_sm._traits import traits_of
 from dengine_sm.contract import (
     ApplyResult,
     Entry,

@@ -20,7 +20,6 @@ import attrs
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import attribute, methods_of, signature_of
-from dengine_sm._loader.traits import CUSTOM, STRICT_CUSTOM
 from dengine_sm._simple import sqlite
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.definition import (
@@ -37,6 +36,7 @@ from dengine_sm._simple.names import (
     share_names,
 )
 from dengine_sm._simple.subclass import RUNNERS, SubclassRunner, copy_of, runner_of, supplied_to
+from dengine_sm._traits import CUSTOM, STRICT_CUSTOM
 from dengine_sm.contract import (
     ApplyResult,
     BaseStateMachine,

@@ -17,7 +17,7 @@ from typing import Any
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import attribute, methods_of, mismatches
-from dengine_sm._loader.capabilities import OPTIONAL_METHODS
+from dengine_sm._capabilities import OPTIONAL_METHODS
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.definition import DECLARATIONS
 from dengine_sm._simple.inferred_calls import calls_inherited, code_of

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._base.signatures import signature_of
-from dengine_sm._loader.traits import STRICT_CUSTOM
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.definition import (
     METHODS,
@@ -21,6 +20,7 @@ from dengine_sm._simple.definition import (
     violation,
 )
 from dengine_sm._simple.runner import Runner
+from dengine_sm._traits import STRICT_CUSTOM
 from dengine_sm.contract import BaseStateMachine, PlainStateMachine, Survives
 from dengine_sm.errors import QueryError
 

@@ -18,9 +18,9 @@ from dengine_sm._base.inputs import import_object
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.load import backend_source, declared_survives
 from dengine_sm._loader.source import MachineSource
-from dengine_sm._loader.traits import traits_of
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm._simple.plain import is_plain
+from dengine_sm._traits import traits_of
 from dengine_sm.conformance._harness.subject import (
     HOW_TO_GIVE_EXAMPLES,
     Subject,

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.lazy import import_on_use
-from dengine_sm.storage._identity import state_id
+from dengine_sm._identity import state_id
 
 if TYPE_CHECKING:
     from dengine_sm.kv._commands import (

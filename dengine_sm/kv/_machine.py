@@ -16,7 +16,7 @@ from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.format_names import KEY_VALUE_FORMAT, MachineKind
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.signatures import offered
-from dengine_sm._loader.traits import Traits
+from dengine_sm._traits import Traits
 from dengine_sm.contract import (
     OLDEST_CONTRACT_VERSION,
     ApplyResult,

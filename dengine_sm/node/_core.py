@@ -21,10 +21,10 @@ from dengine_sm._backup.shipper import Shipper, checked_target, shown_target
 from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
 from dengine_sm._base.signatures import offered
-from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._capabilities import Capabilities
 from dengine_sm._loader.source import MachineSource
-from dengine_sm._loader.traits import Traits, traits_of
 from dengine_sm._locations.log_urls import is_cache
+from dengine_sm._traits import Traits, traits_of
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import (
     ApplyResult,

@@ -12,7 +12,7 @@ from support.wallets import crash, node_of
 from dengine_sm import ConfigError, Machine, SimpleStateMachine, SnapshotError, connect
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._loader.traits import Traits, traits_of
+from dengine_sm._traits import Traits, traits_of
 from dengine_sm.config import BackupSection
 from dengine_sm.errors import UpgradeRequiredError
 from dengine_sm.kv import Put, encode_command

@@ -24,7 +24,7 @@ from dengine_sm import (
     QueryError,
     SimpleStateMachine,
 )
-from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._capabilities import Capabilities
 from dengine_sm._simple.boundary import adapter_of
 from dengine_sm._simple.names import _DECLARED, _READS, _UNMISTAKABLE
 from dengine_sm._simple.subclass import RUNNERS

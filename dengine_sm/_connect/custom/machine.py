@@ -19,9 +19,9 @@ from dengine_sm._connect.primary.machine_part import Sockets
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
 from dengine_sm._loader.source import MachineSource, format_of
-from dengine_sm._loader.traits import traits_of
 from dengine_sm._simple.boundary import adapted, adapter_of
 from dengine_sm._simple.plain import is_plain
+from dengine_sm._traits import traits_of
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import BaseStateMachine, Survives
 from dengine_sm.errors import ConfigError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import accumulate, compress, product
 
 from dengine_sm._base.signatures import offered
-from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._capabilities import Capabilities
 from dengine_sm.conformance._checks import optional_methods, queries
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations, shared_readers

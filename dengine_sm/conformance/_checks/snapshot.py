@@ -13,7 +13,7 @@ from typing import Any
 
 from dengine_sm._base.processes import anonymous_memory
 from dengine_sm._base.source_lines import defined_at
-from dengine_sm._loader.capabilities import is_reproducible
+from dengine_sm._capabilities import is_reproducible
 from dengine_sm.conformance._checks import optional_methods, small_methods, upgrades
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations

@@ -18,8 +18,8 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.format_names import as_declared
-from dengine_sm._loader.traits import traits_of
 from dengine_sm._simple.boundary import adapted
+from dengine_sm._traits import traits_of
 from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver

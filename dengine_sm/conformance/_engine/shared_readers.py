@@ -12,13 +12,13 @@ from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from dengine_sm._identity import IDENTITY_FILE
 from dengine_sm.conformance._engine.operations import generation, generation_of, latest_generation
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.storage._identity import IDENTITY_FILE
 from dengine_sm.storage._model import MismatchError
 from dengine_sm.storage._store import directory_bytes
 from dengine_sm.storage.engine import Engine, SharedReader, View, shared_reader_method

@@ -15,7 +15,7 @@ import attrs
 import pytest
 
 from dengine_sm._base.format_names import MachineKind
-from dengine_sm._loader.traits import traits_of
+from dengine_sm._traits import traits_of
 from dengine_sm.conformance._first_pass.diagnosis import TESTS, Diagnosis, shortest
 from dengine_sm.conformance._first_pass.histories import History
 from dengine_sm.conformance._first_pass.search import FirstPass

@@ -10,7 +10,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.signatures import offered
-from dengine_sm._loader.capabilities import is_reproducible
+from dengine_sm._capabilities import is_reproducible
 from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.findings import differ, expect, require, shown_apart

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from dengine_sm._base.clock import LogClock
 from dengine_sm._base.loop_guard import cancel_all, settle
-from dengine_sm._loader.capabilities import Renewals
+from dengine_sm._capabilities import Renewals
 from dengine_sm.contract import ApplyResult, LogId, Outcome
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError

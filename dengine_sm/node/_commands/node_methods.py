@@ -11,7 +11,7 @@ from dengine_sm._base.deprecation import warn
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.unawaited import watched_call, watched_command
-from dengine_sm._loader.capabilities import Capabilities, SupportsReadSets
+from dengine_sm._capabilities import Capabilities, SupportsReadSets
 from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.node._commands import timers
 from dengine_sm.node._core import NodeCore

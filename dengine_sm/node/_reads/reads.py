@@ -15,7 +15,7 @@ from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loop_guard import require_loop, running_loop, settle
 from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._base.threads import QueryThreads
-from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._capabilities import Capabilities
 from dengine_sm._simple.adapter import begin_query, has_thread, run_in_thread
 from dengine_sm._simple.thread import Reply
 from dengine_sm.contract import ReadConsistency

@@ -12,7 +12,7 @@ from typing import Any
 
 from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.capabilities import length_of
+from dengine_sm._capabilities import length_of
 from dengine_sm._loader.source import format_of
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine

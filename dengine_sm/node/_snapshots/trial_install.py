@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.capabilities import is_reproducible, length_of
+from dengine_sm._capabilities import is_reproducible, length_of
 from dengine_sm._loader.source import (
     MachineSource,
     format_of,

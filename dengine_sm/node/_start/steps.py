@@ -14,7 +14,7 @@ from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.service_decimals import starting_service
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.capabilities import is_reproducible
+from dengine_sm._capabilities import is_reproducible
 from dengine_sm._loader.load import checked_log
 from dengine_sm._loader.source import format_of
 from dengine_sm._loader.structure import check_log

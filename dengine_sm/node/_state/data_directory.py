@@ -49,6 +49,8 @@ import attrs
 from dengine_sm._backup.ownership import NOTE_FILE, restore_command
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.platform import boot_id as _boot_id
+from dengine_sm._identity import IDENTITY_FILE as _STATE_ID
+from dengine_sm._identity import identity_of, is_copy
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import DataLossError, StateDivergenceError, StorageError, StorageFormatError
 from dengine_sm.files import (
@@ -65,8 +67,6 @@ from dengine_sm.log._embedded import is_unfinished, segment_paths
 from dengine_sm.node._versions.replayed_answers import ANSWERS
 from dengine_sm.snapshots import SnapshotStore, unknown_version
 from dengine_sm.storage._descriptors import sync_state
-from dengine_sm.storage._identity import IDENTITY_FILE as _STATE_ID
-from dengine_sm.storage._identity import identity_of, is_copy
 
 MOVED = "MOVED"
 _RESTORING = "RESTORING"

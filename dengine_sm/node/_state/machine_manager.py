@@ -19,7 +19,7 @@ from dengine_sm._base.short_traceback import one_line
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.capabilities import Capabilities, Renewals, engine_of
+from dengine_sm._capabilities import Capabilities, Renewals, engine_of
 from dengine_sm._loader.source import MachineSource as MachineSource  # 0.4.0's plugins import it
 from dengine_sm._loader.source import format_of
 from dengine_sm._simple.adapter import apply_timed

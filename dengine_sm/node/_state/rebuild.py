@@ -10,10 +10,10 @@ from typing import NoReturn
 from dengine_sm._base.format_names import as_declared, check_readable
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.capabilities import is_reproducible
+from dengine_sm._capabilities import is_reproducible
 from dengine_sm._loader.source import MachineSource, format_of, formats_of, install_into
-from dengine_sm._loader.traits import traits_of
 from dengine_sm._simple.adapter import loads_verified_copy
+from dengine_sm._traits import traits_of
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import DataLossError, SnapshotError, StorageFormatError
 from dengine_sm.files import is_full_disk, remove_directory

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Sequence
 
 from dengine_sm._base.format_names import as_declared, is_older
-from dengine_sm._loader.traits import traits_of
 from dengine_sm._simple.adapter import Adapter
+from dengine_sm._traits import traits_of
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._abilities import ClusterLog

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from dengine_sm._loader.capabilities import engine_of
+from dengine_sm._capabilities import engine_of
 from dengine_sm._loader.load import ON, with_installed_names
 from dengine_sm._loader.structure import check_shared_reader
 from dengine_sm.config import NodeConfig

@@ -9,7 +9,7 @@ import attrs
 from dengine_sm._base.format_names import MachineKind, kind_of
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import attribute
-from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._capabilities import Capabilities
 
 _WARNING = (
     "%s is taken for a key-value store, because its snapshot_format is %r. The node then records "
