@@ -4,7 +4,7 @@
 
 1. `discovery.py` imports the plugin of that name, and asks the `hooks.py` what it registers.
 2. `options.py` turns the configuration's table into the plugin's options.
-3. `structure.py` compares its methods with the protocol, and `capabilities.py` its optional ones.
+3. `structure.py` compares its required and optional methods with their protocols.
 4. `trial_run.py` runs a state machine and its engine in temporary directories.
 
 The result is the `MachineSource` of `source.py`. `backup_target.py` loads a backup target.

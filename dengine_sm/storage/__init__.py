@@ -11,7 +11,6 @@ _descriptors.py  opens an engine's files without releasing its locks
 _machine.py      the base class of both machines: opening, failing, closing, snapshots
 _rows.py         the key space, and snapshots of rows
 _overlay.py      changes that are not written yet, with savepoints
-_identity.py     names a state that is stored outside its directory
 _deadlines.py    rows ordered by the time at which they are due
 """
 
