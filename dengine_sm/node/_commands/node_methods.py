@@ -19,18 +19,16 @@ from dengine_sm.node._reads.reads import contained
 from dengine_sm.node._session import Once, Session, session_for
 
 if TYPE_CHECKING:
-    import dengine_sm
     from dengine_sm import application
 else:
     application = LazyModule("dengine_sm.application")
-    dengine_sm = LazyModule("dengine_sm")
 
 _LINEARIZABLE = ReadConsistency.LINEARIZABLE
 _NOTHING: Any = object()
 
 P = ParamSpec("P")
 R = TypeVar("R")
-M = TypeVar("M", bound="dengine_sm.Part")
+M = TypeVar("M", bound="application.Part")
 
 
 class ProposalMethods:
@@ -77,10 +75,10 @@ class ProposalMethods:
         await timers.tick(self._core.applier, self._core.entrance().propose_many)
 
     @property
-    def machine_class(self) -> type[dengine_sm.Machine]:
+    def machine_class(self) -> type[application.Machine]:
         """The `Machine` class that is in effect."""
         return cast(
-            "type[dengine_sm.Machine]", self._core.operations(self._core.running()).machine_class()
+            "type[application.Machine]", self._core.operations(self._core.running()).machine_class()
         )
 
     @watched_command
