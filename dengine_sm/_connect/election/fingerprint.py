@@ -1,4 +1,4 @@
-"""Describes and ranks the code that a process has loaded, so that the newest one hosts the node."""
+"""Describes and ranks the code of each process, so that the newest code runs the node."""
 
 from __future__ import annotations
 
@@ -21,92 +21,113 @@ Declarations = frozenset[tuple[str, str, bool]]
 
 @attrs.frozen(kw_only=True)
 class Description:
-    """A machine of any kind, as the election and the membership files know it."""
+    """The facts about a machine of any kind that the election and the membership files need."""
 
     cls: type
     data_name: str
-    """What all of its versions have in common."""
+    """The name of the machine's data, which is the same for all versions of the machine."""
     version: int
     schema: str
-    """A digest of the layout of its data."""
+    """A digest of the layout of the machine's data."""
     defined_at: str
-    """The file of its class, a colon, and the line if that is known."""
+    """The file that defines the machine's class, a colon, and the line if that is known."""
     deploys_at_start: bool
-    """Whether a start runs its code on the log, and makes its version take effect."""
+    """Whether starting the node is itself the deploy, as it is for a custom state machine.
+
+    The start then replays the log with this code, and makes this version take effect.
+    """
     methods: Collection[str] = ()
-    """The names of its commands and queries."""
+    """The names of the machine's commands and queries."""
     programs: list[str] = attrs.field(factory=list)
-    """See `loaded_code.program_names`."""
+    """The names of this process's program, as `loaded_code.program_names` returns them."""
     schedules: dict[str, str] = attrs.field(factory=dict)
     indexes: Declarations = frozenset()
     marks: dict[str, str] = attrs.field(factory=dict)
-    """Further items of `CodeFingerprint.modules`."""
+    """Extra items for `CodeFingerprint.modules`, such as a custom machine's `snapshot_format`."""
     options: str = attrs.field(default="", repr=False)
-    """Its settings, as far as the configuration's repr leaves them out."""
+    """The machine's options as text. They are compared, but the configuration's repr omits them."""
     query_advice: str = ""
-    """Ends the warning that a host with other code runs this process's queries."""
+    """The advice at the end of the warning that a primary worker with other code runs this
+    process's queries.
+    """
 
 
 class GivesWay(IntEnum):
-    """Why a process leaves the node to other code. Of two processes, the lower value hosts."""
+    """The reason why a process lets a process with other code run the node.
+
+    Of two processes with different code, the one with the lower value becomes the primary worker.
+    """
 
     NO = 0
     OUTDATED = 1
-    """Its code was rolled back. It can still serve every call."""
+    """The process runs an earlier release after a rollback. It can still serve every call."""
     AWAITS_DEPLOY = 2
-    """Its code cannot serve every call before it is deployed."""
+    """The process's code is not deployed yet, and cannot serve every call until it is."""
 
 
 @attrs.frozen
 class CodeFingerprint:
-    """The code that a process would run as the host. The field names are part of the wire."""
+    """Identifies the code with which a process would run the node as the primary worker.
+
+    Processes send it to each other as JSON, so the names of the fields must not change.
+    """
 
     data_name: str
     version: int
     loaded_ns: int
-    """The time since boot. All processes of a computer share that clock, and it never goes back."""
+    """When the process connected, or called `serve()`, as the time since the computer booted.
+
+    All processes of a computer share that clock, and it never goes back.
+    """
     modules: dict[str, str]
-    """A digest of each module's file."""
+    """The digest of each loaded module's file, by module name; see `loaded_code.digests_of`."""
     settings: str
     """A digest of the configuration; empty without one."""
     gives_way: int = 0
-    """A value of `GivesWay`."""
+    """The reason why the process lets other code run the node, as a value of `GivesWay`."""
     has_commanded: bool = True
-    """False while its process has only queried."""
+    """Whether the process has sent a command or needed its own code; False while it only reads."""
     is_deployed: bool = False
-    """Whether the host's schema has taken effect, so that other code may be unable to start."""
+    """Whether this code runs the node, and its schema has taken effect.
+
+    Code with another schema may then be unable to start.
+    """
     is_served: bool = False
-    """Whether its process has called `serve()`."""
+    """Whether the process with this code has called `serve()`."""
 
     @classmethod
     def from_json(cls, text: str | bytes) -> CodeFingerprint:
-        """Decode what `to_json` returns in any release."""
+        """Decode a fingerprint that `to_json` of any release has encoded."""
         fields = json.loads(text)
         return cls(**{name: fields[name] for name in attrs.fields_dict(cls) if name in fields})
 
     def to_json(self) -> str:
-        """Encode it as one line."""
+        """Encode the fingerprint as one line of JSON."""
         return json.dumps(attrs.asdict(self))
 
     def served(self) -> CodeFingerprint:
-        """Return this code as the one that has called `serve()` last."""
+        """Return this fingerprint, marked as having called `serve()` just now."""
         return attrs.evolve(self, is_served=True, loaded_ns=boot_time_ns())
 
     def is_edit_of(self, other: CodeFingerprint) -> bool:
-        """Tell whether the two would run calls differently."""
+        """Tell whether this code and `other` differ in their version, class or modules."""
         edits = loaded_code.differences(self.modules, other.modules)
         return self.version != other.version or bool(edits)
 
     def differs_from(self, other: CodeFingerprint) -> bool:
-        """Tell whether this is an edit, or has other settings."""
+        """Tell whether this process has other code than `other`, or other settings."""
         # A script that names just the directory has no settings of its own.
         return self.is_edit_of(other) or self.settings not in ("", other.settings)
 
     def is_newer_than(self, other: CodeFingerprint) -> bool:
-        """Tell whether this is a later version, or differs and was loaded later."""
+        """Tell whether this code ranks above `other`, by rules 2 to 5 of `supersedes`.
+
+        That is usually so if it has a higher version, or if it differs and was loaded later.
+        """
         if self.gives_way != other.gives_way:
             return self.gives_way < other.gives_way and self.is_edit_of(other)
-        # The version comes next: an old worker that restarts must not displace a new one.
+        # The version counts before the time of loading, because an old worker that restarts must
+        # not displace a new worker.
         if self.version != other.version:
             return self.version > other.version
         is_subclass = loaded_code.extends(self.modules, other.modules)
@@ -115,20 +136,22 @@ class CodeFingerprint:
         return self.differs_from(other) and self.loaded_ns > other.loaded_ns
 
     def supersedes(self, other: CodeFingerprint) -> bool:
-        """Tell whether this should host in place of the other.
+        """Tell whether a process with this code should run the node in place of `other`.
 
         The first difference between the two processes decides:
 
-        1. One has sent a command, and their code differs: that one hosts.
-        2. One has a class with everything that is stored: that one, also during a rollback.
-        3. The `version`: the higher one.
-        4. Only added or overridden methods: the subclass.
-        5. The configuration, or a module that both have loaded: the one that has started or called
-           `serve()` later, even if its code is from an older branch.
+        1. If their code differs and only one process has sent a command, that process wins.
+        2. If only one process has a class with everything that is stored, that process wins, also
+           during a rollback.
+        3. The higher `version` wins.
+        4. If one class only adds or overrides methods of the other class, the subclass wins.
+        5. If the configuration differs, or a module that both have loaded, the process wins that
+           has started or called `serve()` later, even if its code is from an older branch.
 
-        Without a difference, the host stays.
+        Without a difference, the primary worker keeps the node.
         """
-        # Never true both ways, or two processes would take the node from each other forever.
+        # The result must never be True in both directions, or two processes would take the node
+        # from each other forever.
         if not self.has_commanded:
             return False
         if not (other.has_commanded or self.gives_way) and self.is_edit_of(other):
@@ -137,7 +160,7 @@ class CodeFingerprint:
         return self.is_newer_than(other)
 
     def has_other_schema(self, other: CodeFingerprint) -> bool:
-        """Tell whether the two classes differ in what they store."""
+        """Tell whether this code's class and that of `other` differ in what they store."""
         return self._schema() != other._schema()
 
     def digest(self) -> str:
@@ -150,7 +173,7 @@ class CodeFingerprint:
 
 
 def fingerprint_of(machine: Description, directory: Directory) -> CodeFingerprint:
-    """Read the loaded code, and add the configuration."""
+    """Return the fingerprint of this process's loaded code and of its configuration."""
     code = loaded_code.digests_of(machine.cls, machine.schema, machine.methods, machine.defined_at)
     modules, config = code | machine.marks, directory.config
     # The token and the backup's target are left out of the configuration's repr.

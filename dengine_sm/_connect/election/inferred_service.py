@@ -1,17 +1,18 @@
-"""Frozen: which processes count as the service, although they have not called `serve()`.
+"""Decides which processes count as the service, although they have not called `serve()`.
 
-Released programs rely on these rules, so they stay as they are, and get no new one. Only the
-service runs timers and tasks, deploys, or holds up a deploy. A process that serves, or has
-`host=True`, counts as having sent a command. These rules never make a client the service.
+Released programs rely on these rules, so no rule may be changed or added. Only the service runs
+timers and tasks, deploys, or holds up a deploy. A process that serves, or has `host=True`, counts
+as having sent a command. These rules never make a client the service.
 
 Two processes have the same code if their classes agree, and so do the modules that both had loaded
 when they connected. When the service is first declared, the recorded programs are forgotten.
 
 A process is the service if it has sent a command or has the deployed code. A later start of the
 service's program becomes the service, whatever its code, once no other service is live. A program
-is the service's if it has begun the data, has sent a command, or has had the jobs to itself.
+belongs to the service if it has created the data, has sent a command, or has been the only program
+to run the timers and tasks.
 
-The row `SERVICE` has the fields of `Service`. Nodes up to 0.4.0 neither read nor change it.
+The row `SERVICE` has the fields of `Service`. Nodes up to 0.4.0 neither read nor change that row.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _MOST_PROGRAMS = 32
 
 
 def warn_of_replacing() -> None:
-    """Log that this process, which is not declared, takes the place of a service that is."""
+    """Warn that this process, without `serve()`, replaces the code of a declared service."""
     warn_once(
         "dengine_sm.connect",
         "this process has other code than the service, and replaces the service's code with its "
@@ -40,47 +41,62 @@ def warn_of_replacing() -> None:
 
 @attrs.frozen
 class Process:
-    """A live process that can host a node. The field names are part of its membership file."""
+    """The facts that decide whether a live process, which may run the node, is the service.
+
+    The fields are part of the format of its membership file.
+    """
 
     code: dict[str, str]
-    """See `loaded_code.digests_of`."""
+    """The digests of the process's loaded modules, as `loaded_code.digests_of` returns them."""
     programs: Sequence[str]
-    """See `loaded_code.program_names`."""
+    """The names of the process's program, as `loaded_code.program_names` returns them."""
     is_declared: bool = False
-    """Whether it has called `serve()`, or has `host=True`."""
+    """Whether the process has called `serve()`, or has `host=True`."""
     has_commanded: bool = False
     has_served: bool = False
-    """Whether it has been the only service; only the process itself knows that."""
+    """Whether the process has ever been the only live service. Other processes cannot see this."""
 
 
 class ServiceRank(IntEnum):
-    """How close a process is to being the service; the highest one should host the node."""
+    """How close a process is to being the service.
+
+    The process with the highest service rank should be the primary worker.
+    """
 
     READER = 0
     SUCCESSOR = 1
-    """A start of the service's program with other code; it holds up deploys, but runs no jobs."""
+    """The process runs the service's program, but not the deployed code.
+
+    It holds up deploys, but runs no timers or tasks.
+    """
     SERVICE = 2
 
 
 @attrs.frozen
 class Service:
-    """What the data records of its service."""
+    """The row `SERVICE` of the state, which records the service's code and programs."""
 
     code: dict[str, str] = attrs.field(factory=dict)
-    """The deployed code; empty if none is recorded."""
+    """The digests of the deployed code's modules; empty if no code is recorded."""
     node: str = ""
-    """The node that has recorded the code. Once it has gone, another service records its own."""
+    """The name of the node that has recorded the deployed code.
+
+    Once that node has stopped, another node of the service records its own code.
+    """
     programs: list[str] = attrs.field(factory=list)
     is_declared: bool = False
-    """Whether the service is declared, so that only a command adds a program."""
+    """Whether the service has called `serve()`, or has `host=True`.
+
+    A further program is then recorded only if it sends a command.
+    """
 
     @classmethod
     def unpack(cls, row: bytes | None) -> Service:
-        """Decode the row."""
+        """Decode the row `SERVICE`; a missing row gives an empty record."""
         return cls(*decode_prefix(row)[:4]) if row else cls()
 
     def pack(self) -> bytes:
-        """Encode the row."""
+        """Encode this record as the row `SERVICE`."""
         return encode([self.code, self.node, self.programs, self.is_declared])
 
     def has_code_of(self, process: Process) -> bool:
@@ -88,27 +104,29 @@ class Service:
         return bool(self.code) and not differences(process.code, self.code)
 
     def rank_of(self, process: Process) -> ServiceRank:
-        """Return what a process is by this record."""
+        """Return the service rank that this record gives to a process."""
         if process.has_commanded or self.has_code_of(process):
             return ServiceRank.SERVICE
-        # Without a program, as in the data of 0.4.0, any process may be the service.
+        # If no program is recorded, as in the data of 0.4.0, any process may be the service.
         has_served = process.has_served and bool(process.programs)
         may_follow = not self.is_declared and (has_served or not self.programs)
         return ServiceRank.SUCCESSOR if may_follow or self.lists(process) else ServiceRank.READER
 
     def lists(self, process: Process) -> bool:
-        """Tell whether the program of a process is recorded."""
+        """Tell whether the program of a process is recorded as a program of the service."""
         return any(one in self.programs for one in process.programs)
 
     def run_by(self, process: Process, node: str) -> Service:
-        """Record the code of a process as the deployed code."""
+        """Return a copy of this record, with the code of a process as the deployed code."""
         if not self.has_code_of(process):
             return attrs.evolve(self, code=process.code, node=node)
         return attrs.evolve(self, code=self.code | process.code, node=node)
 
     def with_program_of(self, process: Process) -> Service:
-        """Record the program of a process that is the service."""
-        if process.is_declared:  # each start says so again, and a process that does not is another
+        """Return a copy of this record that accounts for the program of a service process."""
+        # A declared service declares itself at each start, so its program is not listed. An
+        # undeclared process of the same program must not count as the service.
+        if process.is_declared:
             programs = [] if self.lists(process) else self.programs
             return attrs.evolve(self, programs=programs, is_declared=True)
         if self.is_declared and not process.has_commanded:

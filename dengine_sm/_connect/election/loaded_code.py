@@ -15,26 +15,29 @@ from zipimport import zipimporter
 
 MAIN = ("__main__", "__mp_main__")
 CLASS = "<class>"
-"""The key of the schema's digest."""
+"""The key under which the result of `digests_of` has the digest of the schema."""
 METHODS = "<methods>"
-"""The key of the names of the methods, and of the classes that define them."""
+"""The key under which the result of `digests_of` names the methods and their classes."""
 
 
 def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) -> dict[str, str]:
-    """Read the package of a class, and the loaded modules that are not installed libraries.
+    """Return a digest of each loaded module that may affect a machine, by module name.
+
+    These are the modules of the class's package, and all others that are not installed libraries.
+    The result also has the keys `CLASS` and `METHODS`.
 
     Args:
         cls: the machine's class.
-        schema: a digest of the layout of its data.
-        methods: the names of its commands and queries.
-        defined_at: its file and line.
+        schema: a digest of the layout of the machine's data.
+        methods: the names of the machine's commands and queries.
+        defined_at: the file and line that define the class.
     """
     package = cls.__module__.partition(".")[0]
     standard = sysconfig.get_path("stdlib") + os.sep
     modules = {}
     for name, module in sys.modules.copy().items():  # another thread may import meanwhile
         top = name.partition(".")[0]
-        with suppress(AttributeError, KeyError, OSError, TypeError):  # it has no file
+        with suppress(AttributeError, KeyError, OSError, TypeError):  # a module without a file
             file = object.__getattribute__(module, "__dict__")["__file__"]  # loads no lazy module
             is_library = file.startswith(standard) or "-packages/" in file or _is_frozen()
             if top == package or not (is_library or top in (*MAIN, "dengine_sm")):
@@ -43,18 +46,22 @@ def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) 
     # each run of it counts as an edit.
     is_known = is_file(defined_at) and (MAIN[0] if package in MAIN else cls.__module__) in modules
     modules[CLASS] = schema + ("" if is_known else f" {id(cls)}")
-    # A script's subclass may add or override methods, in a module that the host has not loaded.
+    # A script's subclass may add or override methods, in a module that the primary worker has not
+    # loaded.
     modules[METHODS] = " ".join(sorted([*_classes_of(cls), *methods]))
     return modules
 
 
 def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
-    """Name what differs. Only modules that both have loaded count: a script imports less."""
+    """Return the names of the modules whose digests differ between two processes.
+
+    Only modules that both have loaded count, because a script imports less than the service.
+    """
     return [name for name, one in own.items() if other.get(name, one) != one]
 
 
 def extends(own: Mapping[str, str], other: Mapping[str, str]) -> bool:
-    """Tell whether one code is the other with methods added or overridden."""
+    """Tell whether the code `own` is the code `other` with methods added or overridden."""
     methods, others = ({*one.get(METHODS, "").split()} for one in (own, other))
     return methods > others and {*differences(own, other)} <= {METHODS, MAIN[0]}
 
@@ -66,7 +73,10 @@ def is_file(defined_at: str) -> bool:
 
 
 def _source_in(file: str) -> bytes:
-    """Read a module's file, also in a zip file; an executable stands for all that it contains."""
+    """Return the content of a module's file, which may be in a zip file.
+
+    In a frozen program, such as one of PyInstaller, return the digest of the executable instead.
+    """
     if _is_frozen():
         return _executable_digest()
     with suppress(NotADirectoryError):
@@ -86,7 +96,10 @@ def _executable_digest() -> bytes:
 
 
 def program_names(machine: type[Any]) -> list[str]:
-    """Name this process's script with its class, and with each earlier version of that class.
+    """Return the names by which a later start of this process's program is recognized.
+
+    Each name joins the script's name to that of the machine's class, or of an earlier version of
+    that class.
 
     The folder and the arguments are left out, since a deploy may change them. An interactive
     interpreter has no name.
@@ -103,13 +116,17 @@ def program_names(machine: type[Any]) -> list[str]:
 
 
 def _classes_of(machine: type) -> Iterator[str]:
-    """Name each base that defines something, by its file's content: it may run as `__main__`."""
+    """Yield a name for each class in a machine's MRO that defines members of its own.
+
+    The name has a digest of the class's file in place of its module's name, because the same file
+    may run as `__main__` in one process and be imported in another.
+    """
     for cls in machine.__mro__:
         members = vars(cls)["__body__"].members if "__body__" in vars(cls) else vars(cls)
         is_ours = "__backend__" in vars(cls)  # `Machine` and `Part`, which differ between releases
         if not is_ours and any(not name.startswith("__") for name in members):
             source = b""
-            with suppress(KeyError, OSError, TypeError):  # it has no file
+            with suppress(KeyError, OSError, TypeError):  # a module without a file
                 source = _source_in(vars(sys.modules[cls.__module__])["__file__"])
             yield f"{cls.__qualname__}@{digest(source)}"
 

@@ -1,19 +1,24 @@
-"""Hosts the node of a directory, or stands by and takes over when the host has gone.
+"""Makes this process the primary worker of a directory, or a standby worker that can take over.
 
-The directory's lock decides. Each standby stays connected to the host's `peers` socket, and tries
-to take the lock when that connection ends.
+The process that holds the directory's lock is the primary worker. Each other worker is a standby
+worker: it stays connected to the primary worker's `peers` socket, and tries to take the lock when
+that connection ends. A standby worker with newer code challenges the primary worker, which means
+that it asks the primary worker to stop its node.
 
-Only the lock keeps two nodes apart. The messages decide who tries first, so a lost one costs time
-and never data: if older code wins the lock, the newer process meets it and asks again.
+Only the lock keeps two nodes from running at once. The messages only decide who tries the lock
+first, so a lost message costs time and never data: if older code wins the lock, the newer process
+connects to it and challenges it again.
 
-`serve()` and `open()` outlast their timeout while a worker starts or stops its node. If that start
-fails or is killed, the next worker makes its own, and so serves or meets the cause itself.
+`serve()` and `open()` wait beyond their timeout while any worker starts or stops its node. If that
+start fails or is killed, the next worker tries its own start, which either succeeds or gives that
+worker the cause of the failure.
 
-A stopping host of a custom machine leaves its last snapshot to waiting workers with the same code,
-which replay the log. If that would take longer than a `save` and than 1 s, it first takes an
-interim snapshot. If no worker locks the directory within 3 s, it starts again and takes the
-snapshot. It also takes one if a waiting worker has other code or is older than 0.6.0, or if only
-clients remain.
+When the primary worker of a custom machine stops, and other workers with the same code are waiting,
+it takes no last snapshot: the next primary worker replays the log instead. If that replay would
+take longer than a `save` and longer than 1 s, the stopping worker first takes an interim snapshot.
+If no worker locks the directory within 3 s, the stopping worker starts its node again and takes the
+last snapshot. It also takes that snapshot if a waiting worker has other code or is older than
+0.6.0, or if only clients remain.
 """
 
 from __future__ import annotations
@@ -66,9 +71,12 @@ _RETRY_MS, _TURN_MS = 50, 250
 _PAUSES_MS = {Action.COMPETE: 0, Action.DEFER: 500, Action.DEFER_LONGER: 1000}
 _AFTER_FAILURE_MS = _CHECK_SOCKETS_MS = 1000
 _HANDOVER_MS = 3000
-"""How long a worker may take to lock the directory, once a host has left it."""
+"""How long the next worker may take to lock the directory, after the primary worker has left."""
 _OWN_TRY_MS = 1000
-"""The end of the wait for another host, in which a process tries the lock itself."""
+"""For this long at the end of its wait for another worker, a process tries the lock itself.
+
+Its `serve()` is then still waiting, and so succeeds even if the other worker never takes over.
+"""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -83,24 +91,40 @@ class ElectionLoop:
         self.failures, self._processes = StartFailures(worker), LiveProcesses(worker)
         self._runner = NodeRunner(worker, part, self._processes)
         self._is_outdated = False
-        """Whether the last host had a higher version, which its start has deployed."""
+        """Whether the last primary worker had a higher version, and has deployed it by starting."""
         self._is_undeployed = worker.directory.is_served
-        """Whether this process has called `serve()`, and has yet to start or to follow a node."""
+        """Whether this process has called `serve()`, and that call still waits for its deploy.
+
+        The wait ends when this process starts the node, or accepts another primary worker.
+        """
         self._challenged_ns = 0
-        """After a challenge, only a worker that gives way after this time holds it back."""
+        """A time since boot that is set when this process challenges the primary worker; else 0.
+
+        In a rollback, this process does not start the node if a worker with the same code has
+        already deployed that code and handed the node back. After a challenge, only a worker that
+        began to serve after this time counts for that rule, or the challenge would be in vain.
+        """
         self._is_closing = False
         self._must_save = False
-        """Whether this process has left its last snapshot to workers, and none has taken over."""
+        """Whether this process has to take the node's last snapshot itself.
+
+        It had left that snapshot to the waiting workers, but none of them has taken over.
+        """
         self._defers_until_ms = worker.clock.boot_ms() + _HANDOVER_MS
-        """Until then, or until it meets a host, it lets certain workers host first."""
+        """Until this time, a new process lets certain other workers take the lock first.
+
+        It waits for a worker with a lower version of a custom machine, which has to save its state
+        before the upgrade. In a rollback, it also waits for a worker of the withdrawn release. The
+        time is reset to 0 once this process has connected to a primary worker.
+        """
         self._attempt: asyncio.Task[None] | None = None
-        """The current attempt, which lasts for as long as this process hosts or stands by."""
+        """The task of `_compete`, which lasts while this process runs the node or stands by."""
         self._due_ms = -math.inf
-        """When `step` has work again."""
+        """The time since boot at which `step` next has something to do."""
         self._rescheduled = asyncio.Event()
 
     async def run(self) -> None:
-        """Host or stand by, until `close`."""
+        """Be the primary worker or a standby worker, until `close` is called."""
         OWNER.set(self.worker)
         SERVICE_CONTEXT.set(self._decimal_context)
         try:
@@ -123,16 +147,20 @@ class ElectionLoop:
     def close(self) -> None:
         """Make `run` stop the node and return."""
         self._is_closing = self._processes.is_closing = True
-        # This process may be in a pause, hosting or standing by: each line ends one of these waits.
+        # This process may be pausing between attempts, running the node, or standing by. Each of
+        # the following lines ends one of these three waits.
         self._rescheduled.set()
         self.worker.leave.set()
         self.worker.peers.hang_up()
 
     def step(self) -> float:
-        """Do what is due: begin an attempt to stand by or to host, or check the host's sockets.
+        """Take the next step of the election, if it is due.
+
+        The step begins an attempt to stand by or to run the node, checks the sockets of this
+        process's node, or reconnects to a primary worker that this process has not accepted.
 
         Returns:
-            The seconds until more is due; infinity while only an event can change that.
+            The seconds until the next step is due; infinity if only an event can make one due.
         """
         worker = self.worker
         if not self._is_closing and worker.clock.boot_ms() >= self._due_ms:
@@ -142,15 +170,16 @@ class ElectionLoop:
             elif worker.node is not None:
                 self._check_sockets()
             elif worker.own.primary is None:
-                worker.peers.hang_up()  # to meet the host again
+                worker.peers.hang_up()  # the next attempt compares the code again
         return max(0, self._due_ms - worker.clock.boot_ms()) / 1000
 
     def find_node(self, is_known: bool = True) -> Node | None:
         """Return the node if this process runs it, and None if another process does.
 
         Args:
-            is_known: whether the call that asks has certainly not run. Any other call gets only a
-                `ClientError`, because the cause of a failed start would hide that it may have run.
+            is_known: whether the call that needs the node has certainly not run. A call that may
+                have run gets only a `ClientError`, because the cause of a failed start would hide
+                that the outcome is unknown.
 
         Raises:
             Exception: no process runs the node; a `ClientError` says whether waiting may help.
@@ -172,11 +201,12 @@ class ElectionLoop:
         self._rescheduled.set()
 
     async def _compete(self) -> None:
-        """Make one attempt, and schedule the next one."""
+        """Stand by or run the node once, until that ends, and then schedule the next attempt."""
         worker, pause_ms, awaits_restore = self.worker, _RETRY_MS, False
         try:
-            # Standing by comes first: the kernel ends the connection even if the host is killed,
-            # so the lock is polled only while a host starts or stops.
+            # Connecting to a primary worker comes before trying the lock. The kernel ends that
+            # connection even if the primary worker is killed, so the lock has to be polled only
+            # while a primary worker starts or stops.
             if await self._stand_by() or await self._run_node():
                 pause_ms = _PAUSES_MS[worker.report(Happened.NODE_FREE)]
         except Exception as exc:
@@ -194,7 +224,10 @@ class ElectionLoop:
         self._schedule(pause_ms)
 
     def _plan_wait(self) -> None:
-        """Go on expecting a host if a worker has the directory, or has just left it."""
+        """After an attempt, extend the time for which `serve()` and `open()` wait for a node.
+
+        The time is extended if another worker holds the directory's lock, or has just released it.
+        """
         worker = self.worker
         if worker.own.is_client:
             return
@@ -202,17 +235,22 @@ class ElectionLoop:
             worker.expects_primary_until_ms = worker.clock.boot_ms() + _HANDOVER_MS
 
     def _is_being_restored(self) -> bool:
-        """Tell whether the lock's holder restores a backup, and so may wait for a handover."""
+        """Tell whether the process that holds the lock is restoring the directory from a backup.
+
+        That may take long, because it may wait for another instance to hand the backup over.
+        """
         directory = self.worker.directory
         return directory.config.backup.auto_restore and DataDirectory(directory.path).is_unfilled()
 
     def _fail(self, error: Exception) -> int:
-        """Let calls raise the error of a start; return the pause before the next attempt."""
+        """Record a failed start, so that calls raise its error; return the next pause in ms."""
         worker = self.worker
         # Log each failure once, not each attempt. The node has logged a failed command.
         is_abandoned = self._is_closing and isinstance(error, NotRunningError)
         if not (is_abandoned or failed_command(error)) and str(error) != str(worker.own.failure):
-            # The other workers of a replaced instance try when its primary worker stops.
+            # If `auto_restore` has moved the service to a new instance, each worker of the old
+            # instance tries a start when its primary worker stops. That failure is expected, so it
+            # is only a warning.
             is_refused = isinstance(error, CommitLogError) and error.is_lasting
             is_replaced = is_refused and worker.directory.config.backup.auto_restore
             level = logging.WARNING if is_replaced else logging.ERROR
@@ -225,24 +263,31 @@ class ElectionLoop:
         worker.notify()
         return _RETRY_MS if is_lasting else _AFTER_FAILURE_MS
 
-    # Another process is the host
+    # Another process is the primary worker
 
     async def _stand_by(self) -> bool:
-        """Return when the host has gone; False if there was none."""
+        """Stay connected to the primary worker until the connection ends, and then return True.
+
+        Return False at once if there is no primary worker.
+        """
         worker = self.worker
         if (connection := await worker.peers.connect(worker.directory.peers_socket)) is None:
             return False
         reader, writer = connection
         worker.awaits_restore = False
-        worker.has_looked.set()  # before the greeting: the host may be stopped, or busy
+        # Local queries wait for this event. It is set before the primary worker has sent its
+        # fingerprint, because that worker may be suspended or busy.
+        worker.has_looked.set()
         try:
-            # A `close` during the connect could not hang up on this writer yet.
+            # If `close` ran while this process connected, it could not close the new connection.
             if not self._is_closing and (primary := await receive(reader)):
                 self._meet(primary, writer)
-                # The successor's code decides whether this process lets it try the lock first.
+                # Each further message is the code of a successor, for which the primary worker
+                # steps down. That code decides whether this process lets the successor try the lock
+                # first.
                 while successor := await receive(reader):
                     worker.report(SuccessorAnnounced(successor))
-                    if not worker.own.is_client:  # the host may take long to save its state
+                    if not worker.own.is_client:  # the primary worker may take long to save
                         worker.expects_primary_until_ms = math.inf
         finally:
             worker.met = None
@@ -268,7 +313,9 @@ class ElectionLoop:
         self._is_outdated = machine.deploys_at_start and primary.version > machine.version
         gave_way_ns = worker.gave_way_ns() if self._is_undeployed else 0
         if gave_way_ns and worker.membership.has_third_code(primary.modules, gave_way_ns):
-            gave_way_ns = 0  # that may have been deployed since, although it does not host now
+            # A later process has a third code, which may have been deployed since the rollback,
+            # although that process does not run the node now.
+            gave_way_ns = 0
         worker.met, action = (
             primary,
             worker.report(PrimaryMet(primary, self._is_undeployed, gave_way_ns)),
@@ -282,18 +329,22 @@ class ElectionLoop:
             self._is_undeployed = False
             worker.note_deploy()
             worker.offer_retention()
-            if worker.forwards_queries:  # a watch, or a query under way, moves here unasked
+            # A forwarded watch or query moves to the new primary worker without telling the
+            # election.
+            if worker.forwards_queries:
                 worker.report(Happened.PRIMARY_ANSWERS)
             worker.notify()
         else:
             worker.obstacle = "the primary worker runs older code, and has not stepped down"
         if action is Action.CHALLENGE:
             if machine.deploys_at_start and self._replaces_declared(primary):
-                warn_of_replacing()  # a `Machine` has a record of its service, and warns by that
+                warn_of_replacing()  # for a `Machine`, the node warns, by the row `SERVICE`
             if self._is_prepared(primary):
                 send(writer, worker.own.code)
         elif action is Action.HOLD_CALLS and not primary.has_commanded:
-            self._schedule(_AFTER_FAILURE_MS)  # its first command may make its code the newer one
+            # Compare again later, because the primary worker's first command may make its code rank
+            # above this process's code.
+            self._schedule(_AFTER_FAILURE_MS)
 
     def _replaces_declared(self, primary: CodeFingerprint) -> bool:
         worker = self.worker
@@ -301,7 +352,12 @@ class ElectionLoop:
         return is_script and any(one.is_declared for one in worker.membership.other_processes())
 
     def _is_prepared(self, primary: CodeFingerprint) -> bool:
-        """Tell whether to challenge now; otherwise this process meets the host again later."""
+        """Tell whether this process may now ask the primary worker to step down.
+
+        Code with another schema first checks its deploy, while the primary worker still serves.
+        This method begins that check. If it returns False, this process reconnects and tries again
+        later.
+        """
         worker = self.worker
         if worker.preparation is None and worker.own.code.has_other_schema(primary):
             worker.preparation = self._part.deploy_check()
@@ -319,7 +375,7 @@ class ElectionLoop:
             self._fail(refusal)
         self.worker.peers.hang_up()
 
-    # This process is the host
+    # This process is the primary worker
 
     def _may_start(self) -> bool:
         worker, path = self.worker, self.worker.directory.path
@@ -350,9 +406,16 @@ class ElectionLoop:
         return not (worker.own.code.is_served and self._awaits_other_worker())
 
     def _awaits_other_worker(self) -> bool:
-        """Tell whether another worker has the directory, or would get it back after a start."""
+        """Tell whether this process should wait for another worker instead of starting the node.
+
+        It waits for a worker that holds the directory's lock. In a rollback, it also waits briefly
+        for a worker of the withdrawn release, to which it would hand the node back right after its
+        start.
+        """
         worker = self.worker
-        if worker.holder.is_shown():  # first, because its start may end by giving way
+        # This is checked first, because the start of the lock's holder may end by handing the node
+        # back to the withdrawn release, which changes the answer below.
+        if worker.holder.is_shown():
             worker.obstacle = "another worker is starting or stopping the node"
             return True
         would_give_way = worker.gave_way_ns() > self._challenged_ns and worker.have_other_schema()
@@ -363,14 +426,17 @@ class ElectionLoop:
         return worker.clock.boot_ms() < worker.expects_primary_until_ms - _OWN_TRY_MS
 
     def _expect_deferred_to(self) -> None:
-        """Keep `serve()` from timing out while this process lets another host first."""
+        """Keep `serve()` from timing out while this process lets another worker start first."""
         worker = self.worker
         worker.expects_primary_until_ms = max(
             worker.expects_primary_until_ms, self._defers_until_ms + _OWN_TRY_MS
         )
 
     async def _run_node(self) -> bool:
-        """Return when the node has stopped; False if this process must not start it."""
+        """Start the node, and return True when it has stopped.
+
+        Return False at once if this process must not start the node now.
+        """
         if not self._may_start():
             return False
         worker = self.worker
@@ -378,7 +444,7 @@ class ElectionLoop:
             stack.callback(worker.holder.clear)
             node = await self._runner.start(stack, self._waiting_workers)
             self._is_undeployed = False
-            if not self._is_closing:  # such a start deploys nothing
+            if not self._is_closing:  # a start during a close deploys nothing
                 worker.note_deploy()
             if not worker.leave.is_set():
                 worker.node, self.failures.cache_faults = node, 0
@@ -392,14 +458,17 @@ class ElectionLoop:
             await self.finish_tasks()
             if (workers := self._waiting_workers()) and all(workers):
                 await core_of(node).snapshot_schedule.shorten_replay()
-            # Before the node stops: new calls wait for the next host instead of failing here.
+            # This is cleared before the node stops, so that new calls wait for the next primary
+            # worker instead of failing here.
             worker.node = None
             worker.obstacle = "the node has stopped, and no process has taken over"
             await cancel_all(ends)  # the node logs its failure
-        # Clear it only now, because a second successor may have asked while the node stopped.
+        # `leave` is cleared only now, because a second worker may have challenged this process
+        # while the node stopped. That challenge must not stop the next node.
         if not self._is_closing:
             worker.leave.clear()
-        # No restart: code that can read the newer version would roll it back.
+        # The node is not restarted: code that can read the newer version would roll that version
+        # back.
         if isinstance(failure := core_of(node).failure, UpgradeRequiredError):
             raise failure
         if core_of(node).owes_snapshot and not await self._is_taken_over():
@@ -413,7 +482,12 @@ class ElectionLoop:
             await core_of(self.worker.node).finish_tasks()
 
     def _waiting_workers(self) -> list[bool]:
-        """Return `Role.waiting_workers`; a process that only steps down counts as other code."""
+        """Tell, for each worker that could run the node next, whether it has the same code.
+
+        The stopping node leaves its last snapshot to these workers only if there are any, and all
+        have the same code. If this process only steps down, its successor counts as having other
+        code.
+        """
         if not self._is_closing:
             return [False]
         if self._must_save or not self.worker.machine.deploys_at_start:
@@ -421,7 +495,11 @@ class ElectionLoop:
         return self.worker.membership.waiting_workers()
 
     async def _is_taken_over(self) -> bool:
-        """Wait until a worker locks the directory; its node then leaves a snapshot at its stop."""
+        """Wait briefly for another worker to lock the directory; return whether one has.
+
+        This process has stopped its node without a last snapshot. A worker that takes over becomes
+        responsible for that snapshot.
+        """
         for _ in range(_HANDOVER_MS // _RETRY_MS):
             await asyncio.sleep(_RETRY_MS / 1000)
             try:

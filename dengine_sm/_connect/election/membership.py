@@ -1,11 +1,12 @@
-"""Tells the host of a directory which code the live processes have.
+"""Tells the workers of a directory which processes are live, and which code each of them has.
 
-Each connection holds a lock on a file of its own in `.connect/`, which the kernel releases when its
-process dies. Unlike the `peers` socket, that outlasts a takeover: a new host sees all processes at
-once, also those that have not connected to it yet.
+Each connection holds a lock on a membership file of its own in `.connect/`. The kernel releases
+that lock when the process dies. Unlike the `peers` socket, the files outlast a takeover: a new
+primary worker sees all processes at once, also those that have not connected to it yet.
 
-A file has `[[version, schema], declarations]` as JSON. Version 0.3.0 reads exactly that shape, so
-the settings are one more declaration, in the form of an index of a field without a name.
+A file has `[[version, schema], declarations]` as JSON, where the declarations are the class's
+indexes. Version 0.3.0 reads exactly that shape, so all further data is stored as one more
+declaration, whose table has an empty name.
 """
 
 from __future__ import annotations
@@ -33,26 +34,32 @@ from dengine_sm.files import is_full_disk, storage_errors
 
 _PREFIX = "process-"
 _HAS_COMMANDED = b"!"
-"""A process appends this mark to the JSON in its file before its first command."""
+"""A process appends this byte to the JSON in its membership file before its first command."""
 
 
 class Member(NamedTuple):
-    """What the file of a live connection says."""
+    """The content of the membership file of one live connection."""
 
     code: Any
-    """The version and the schema's digest; None for a client."""
+    """The version and the schema's digest of the process's class; None for a client."""
     indexes: Declarations
     has_commanded: bool
     rank: Any = None
-    """The version, and the time of loading. This and the rest are None for a process of 0.3.0."""
+    """The class's version and the time when the code was loaded; a newer process has a higher pair.
+
+    For a process of 0.3.0, this field and all later fields are None.
+    """
     schedules: dict[str, str] | None = None
     history: list[Any] | None = None
     described: list[Any] | None = None
-    """Three fields of a `Process`, and whether it is daemonic; None for 0.4.0 or earlier."""
+    """The `code`, `programs` and `is_declared` of the `Process`, and whether it is daemonic.
+
+    This is None for a process of 0.4.0 or earlier.
+    """
 
     @property
     def process(self) -> Process | None:
-        """What decides whether it is the service, if it tells."""
+        """The facts that decide whether this member is the service; None if its file has none."""
         if self.described is None:
             return None
         code, programs, is_declared = self.described[:3]
@@ -60,12 +67,13 @@ class Member(NamedTuple):
 
 
 class Membership:
-    """One connection's file, and what the files of all connections say.
+    """Writes the membership file of one connection, and reads those of all live connections.
 
     Args:
         machine: describes the class that this process has.
         directory: holds the files, and has the retention that this process declares.
-        own: this process. If it never hosts, its code does not count.
+        own: this process's state in the election. The file of a client names no code, because a
+            client never runs the node.
     """
 
     def __init__(self, machine: Description, directory: Directory, own: Candidate) -> None:
@@ -74,7 +82,7 @@ class Membership:
         self._code, self._schedules = [machine.version, machine.schema], machine.schedules
         self._rank = [machine.version, code.loaded_ns if code else 0]
         self.process = Process(own.code.modules, machine.programs, bool(directory.host))
-        """What decides whether this process is the service, as it was at its start."""
+        """The facts that decide whether this process is the service, as they were at its start."""
         described = [*attrs.astuple(self.process, recurse=False)[:3], is_daemonic()]
         retention = directory.history and attrs.astuple(directory.history)
         settings = json.dumps([self._rank, self._schedules, retention, described])
@@ -83,10 +91,13 @@ class Membership:
         self._file: io.FileIO | None = None
         self.has_commanded = self._is_put_off = False
         self.service = Service()
-        """What the data records of its service, once this process has hosted."""
+        """The state's record of the service. It is empty until this process has run the node."""
 
     def enter(self) -> None:
-        """Create this connection's file; on a full disk, only before its first command."""
+        """Create this connection's membership file.
+
+        On a full disk, that is put off until the first command, so that queries still work.
+        """
         try:
             self._create()
         except StorageError as exc:
@@ -105,10 +116,12 @@ class Membership:
             self._file = uninherited_file(aside, "w")
             lock(self._file.fileno(), is_shared=False)
             self._file.write(self._text + _HAS_COMMANDED * self.has_commanded)
-            aside.rename(self._path)  # after the lock, or a host would remove it as stale
+            # The file gets its name after it is locked, or another process would remove it as
+            # stale.
+            aside.rename(self._path)
 
     def leave(self) -> None:
-        """Remove the file."""
+        """Remove this connection's membership file."""
         file, self._file = self._file, None
         if file is not None:
             with suppress(OSError):
@@ -116,7 +129,7 @@ class Membership:
             file.close()
 
     def note_command(self) -> None:
-        """Tell the host, before a command is sent, that this process does more than read."""
+        """Note in the membership file, before a command is sent, that this process writes."""
         if not self.has_commanded:
             if self._is_put_off:
                 self._create()
@@ -126,26 +139,33 @@ class Membership:
             self.has_commanded = True
 
     def is_commanded(self) -> bool:
-        """Tell whether a live process with this one's schema and schedules has sent a command."""
+        """Tell whether a live process with the same schema and schedules has sent a command.
+
+        This process counts too.
+        """
         return self.has_commanded or any(
             one.has_commanded for one in self._live() if self._is_alike(one)
         )
 
     def has_other_schema(self) -> bool:
-        """Tell whether a process that counts has another schema, or other schedules."""
+        """Tell whether a process that can hold up a deploy has another schema or schedules."""
         return any(not self._is_alike(one) for one in self._counting())
 
     def _counting(self) -> Iterator[Member]:
-        """Yield the live processes that can hold up a deploy: the service and its successors."""
+        """Yield the live processes that can hold up a deploy.
+
+        These are the processes that are the service or can become it, but no clients or readers.
+        """
         for one in self._live():
             process = one.process
             if one.code and not (process and self.service.rank_of(process) is ServiceRank.READER):
                 yield one
 
     def other_processes(self) -> list[Process]:
-        """Describe the other live processes that can host.
+        """Describe the other live processes that can become the primary worker.
 
-        One of an earlier release tells only its schema, and counts once it has sent a command.
+        A process of 0.4.0 or earlier tells only its schema, and is listed once it has sent a
+        command.
         """
         found = []
         for one in self._live(but=self._path):
@@ -157,7 +177,10 @@ class Membership:
         return found
 
     def waiting_workers(self) -> list[bool]:
-        """Tell of each other live process that may host whether it could save for this one."""
+        """Tell, for each other live worker, whether it could take the snapshot for this process.
+
+        A worker can if it has the same code, and is not a daemonic process. Clients are left out.
+        """
         return [
             one.code == self._code
             and not any((one.described or ())[3:4])
@@ -168,7 +191,10 @@ class Membership:
         ]
 
     def has_third_code(self, other: dict[str, str], since_ns: int) -> bool:
-        """Tell whether a later live process has neither this one's code nor the other."""
+        """Tell whether a live process has code that is neither this process's code nor `other`.
+
+        Only a process counts that has sent a command, and has loaded its code after `since_ns`.
+        """
         return any(
             all(differences(code, process.code) for code in (self.process.code, other))
             for one in self._live()
@@ -176,20 +202,21 @@ class Membership:
         )
 
     def has_lower_version(self) -> bool:
-        """Tell whether a live process that may host has a lower version."""
+        """Tell whether a live process that is no client has a lower version than this process."""
         return any(one.code and one.code[0] < self._code[0] for one in self._live())
 
     def has_higher_version(self) -> bool:
-        """Tell whether a live process that may host has a higher version."""
+        """Tell whether a live process that is no client has a higher version than this process."""
         return any(one.code and one.code[0] > self._code[0] for one in self._live())
 
     def _is_alike(self, other: Member) -> bool:
         return other.code == self._code and other.schedules in (None, self._schedules)
 
     def kept_schedules(self, stored: dict[str, str]) -> set[str]:
-        """Name the schedules that this process must neither end nor edit.
+        """Name the stored schedules that this process must neither remove nor edit.
 
-        It ends none that a live process may declare, and edits none that a newer one has set.
+        It removes no schedule that a live process may declare, and edits no schedule that a newer
+        process has set.
         """
         kept, ended = set[str](), stored.keys() - self._schedules.keys()
         for one in self._counting():

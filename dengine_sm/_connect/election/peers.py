@@ -1,7 +1,8 @@
-"""The `peers` socket, on which the host and its standbys compare their code.
+"""The `peers` socket, on which the primary worker and the standby workers compare their code.
 
-Every line is a `CodeFingerprint` as JSON. The host sends its own, and a standby that challenges the
-host answers with its own. The host passes the answer on to all standbys, and steps down.
+Every line is a `CodeFingerprint` as JSON. The primary worker greets each standby worker with its
+own fingerprint. A standby worker that wants to take over answers with its fingerprint, which is
+called a challenge. The primary worker passes that answer on to all standby workers, and steps down.
 """
 
 from __future__ import annotations
@@ -19,7 +20,11 @@ from dengine_sm.rpc import _unix
 
 
 class Peers:
-    """The connections of one process: the one to its host, or those to its standbys."""
+    """The connections of one process on the `peers` socket.
+
+    A standby worker has one, to the primary worker. The primary worker has one to each standby
+    worker.
+    """
 
     def __init__(self) -> None:
         self.connected: set[asyncio.StreamWriter] = set()
@@ -27,7 +32,7 @@ class Peers:
     async def connect(
         self, socket: Path
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
-        """Connect to the host; return None if there is none."""
+        """Connect to the primary worker; return None if there is none."""
         try:
             connection = _unix.connect(str(socket))
         except (FileNotFoundError, NotADirectoryError, ConnectionError, BlockingIOError):
@@ -52,7 +57,11 @@ class Peers:
     def accept(
         self, greeting: Callable[[], CodeFingerprint | None], on_challenge: Callable[[], None]
     ) -> asyncio.Protocol:
-        """Return the host's end of a new connection; without a greeting, it hangs up."""
+        """Return the primary worker's end of a new connection from a standby worker.
+
+        It sends the fingerprint that `greeting` returns, or closes the connection if that is None.
+        It calls `on_challenge` when the standby worker asks to take over.
+        """
         serve = partial(self._serve, greeting, on_challenge)
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(MOST_BYTES), serve)
 
@@ -69,7 +78,8 @@ class Peers:
                 return
             send(writer, code)
             while successor := await receive(reader):
-                # Before stepping down: standbys must know of the successor when the lock is free.
+                # The successor is announced before this process steps down, because the other
+                # workers must know whom to let go first once the lock is free.
                 for peer in self.connected:
                     send(peer, successor)
                 on_challenge()
@@ -78,12 +88,12 @@ class Peers:
 
 
 def send(writer: asyncio.StreamWriter, code: CodeFingerprint) -> None:
-    """Send one message."""
+    """Send a fingerprint as one line."""
     writer.write(code.to_json().encode() + b"\n")
 
 
 async def receive(reader: asyncio.StreamReader) -> CodeFingerprint | None:
-    """Return the next message; None at the end of the connection."""
+    """Return the next fingerprint from a connection; None at the end of the connection."""
     with suppress(OSError, ValueError):
         return CodeFingerprint.from_json(await reader.readline())
     return None

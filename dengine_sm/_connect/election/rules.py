@@ -1,23 +1,28 @@
-"""Decides which process hosts the node of a directory, and whether its code is deployed.
+"""Decides which process is the primary worker of a directory, and whether its code is deployed.
 
-Every process follows the same rules. One that serves counts as having sent a command. What they
-infer from the commands and queries of other processes is frozen, as in `inferred_service.py`.
+Every process follows the same rules. A process that serves counts as having sent a command. What
+the rules infer from the commands and queries of other processes must not change, because released
+programs rely on it, as they do on `inferred_service.py`.
 
 - Newer code takes the node over, but only after its process has sent a command, or has needed its
   own code for a query. A script that only reads leaves a running service alone.
-- Code with another schema checks its deploy before it challenges the host; see `preparation.py`.
-- The host deploys its code when a process with that code has sent a command, or when no process
-  has other code. A timer that is due is reason enough, unless the deploy loses something.
-- A process sets the retention at most once, so no reconnect or takeover brings an old one back.
-  A longer one also takes effect when its process hosts, and no live process has other code.
+- Code with another schema checks its deploy before it challenges the primary worker, that is,
+  before it asks that worker to step down; see `DeployCheck` in `worker.py`.
+- The primary worker deploys its code when a process with that code has sent a command, or when no
+  process has other code. A timer that is due is reason enough, unless the deploy loses something.
+- A process sets the retention at most once, so no reconnect or takeover brings an old retention
+  back. A longer retention also takes effect when its process becomes the primary worker, and no
+  live process has other code.
 - When an older worker takes over, its schedules return, unless a newer live process declares the
-  stored ones. Only a newer process edits a schedule that a live process declares.
-- A call of `serve()` takes the node over once, so that its start deploys, unless the host has
-  deployed the same code in that way, or has a higher version or a subclass. In a rollback that
-  gives way, only the first worker does so.
-- A client never claims the node, that is, never asks to host it.
-- A host that is not the service leaves the node to a process that is, or that can become it.
-- A host whose code would answer other processes wrongly gives way to them.
+  stored schedules. Only a newer process edits a schedule that a live process declares.
+- A call of `serve()` takes the node over once, so that its start deploys. It does not if the
+  primary worker has deployed the same code in that way, or has a higher version or a subclass.
+- A client never asks to become the primary worker.
+- A primary worker that is not the service leaves the node to a process that is the service, or
+  that can become it.
+- A primary worker whose code would answer other processes wrongly gives way, that is, it steps
+  down for them. In a rollback, it gives way to the withdrawn release, which is the newer code that
+  some workers still run. Only the first worker of the rollback then takes the node over to deploy.
 
 `decide` changes nothing and does no I/O of its own. `WorkerState` reports events to it, and the
 `ElectionLoop` carries out the actions that it returns.
@@ -35,120 +40,143 @@ from dengine_sm._connect.election.fingerprint import CodeFingerprint, GivesWay
 
 @attrs.frozen
 class Candidate:
-    """This process, as far as the election is concerned."""
+    """The state of this process in the election, which `decide` takes and returns."""
 
     code: CodeFingerprint
     may_run_node: bool = True
     """False if this process cannot open the storage."""
     is_client: bool = False
-    """Whether it has yet to call `serve()`, or has `host=False`."""
+    """Whether this process must not run the node: it awaits `serve()`, or has `host=False`."""
     primary: CodeFingerprint | None = None
-    """The code of another process that hosts, while this one sends its calls there."""
+    """The code of the primary worker, while that is another process and gets this process's calls.
+    """
     failure: Exception | None = None
     """The reason why this process could not start the node, or deploy its code."""
     is_starting: bool = False
     is_superseded: bool = False
-    """Whether another process should host next."""
+    """Whether another process should be the next primary worker, and so may try the lock first."""
     is_outranked: bool = False
-    """Whether this process has left the node to the service."""
+    """Whether this process has stepped down for a process with a higher service rank."""
     insists: bool = False
-    """Whether a call needs this code although it awaits a deploy, so that it must not give way."""
+    """Whether a call needs this process's code, although that code is not deployed yet.
+
+    This process then keeps the node during its start, instead of handing it to other code.
+    """
     has_set_retention: bool = False
     warned_of: CodeFingerprint | None = None
-    """The other code that answers this process's queries, once the log has said so."""
+    """The primary worker's code, once this process has warned that other code runs its queries."""
 
     @property
     def has_other_code(self) -> bool:
-        """Whether another process hosts, with other code."""
+        """Whether another process is the primary worker, and has other code than this process."""
         return self.primary is not None and self.code.is_edit_of(self.primary)
 
     @property
     def has_newer_code(self) -> bool:
-        """Whether another process hosts, with older code."""
+        """Whether another process is the primary worker, and has older code than this process."""
         if self.primary is None or not self.code.is_edit_of(self.primary):
             return False
         return attrs.evolve(self.code, gives_way=GivesWay.NO).is_newer_than(self.primary)
 
 
 class Others(Protocol):
-    """The live processes. Each answer reads files, so `decide` asks only where it has to."""
+    """The questions that `decide` may ask about the live processes of the directory.
+
+    Each answer reads files, so `decide` asks only where it has to.
+    """
 
     def have_other_schema(self) -> bool:
-        """Tell whether any of them has, or may have, another schema or other schedules."""
+        """Tell whether a live process has, or may have, another schema or other schedules."""
         ...
 
     def have_commanded(self) -> bool:
-        """Tell whether this one, or one with its schema and schedules, has sent a command."""
+        """Tell whether a live process with the same schema and schedules has sent a command.
+
+        This process counts too.
+        """
         ...
 
 
 class Happened(StrEnum):
-    """An event without data. The deployer reports the last seven by their values."""
+    """An event of the election that carries no data.
+
+    The node of a `Machine` reports the last seven members by their values, through `deploys_on`.
+    """
 
     NODE_STARTING = auto()
     NODE_START_ENDED = auto()
     NODE_SERVING = auto()
     CHALLENGED = auto()
-    """A standby has asked this process to step down."""
+    """A standby worker has asked this process, which is the primary worker, to step down."""
     OUTRANKED = auto()
-    """This process hosts and is not the service, but a standby is, or can become it."""
+    """This process runs the node and is not the service, but another worker is or can become it."""
     PRIMARY_LOST = auto()
-    """The connection to the other process that hosted has ended."""
+    """This process's connection to the primary worker has ended."""
     NODE_FREE = auto()
-    """The last host, which may be this process, has released the directory."""
+    """The last primary worker, which may be this process, has released the directory's lock."""
     COMMAND_CALLED = auto()
     QUERY_FORWARDED = auto()
     PRIMARY_ANSWERS = auto()
-    """The host gets a query of this process, or takes over the queries sent to the one before."""
+    """The primary worker gets a query of this process, or inherits one from its predecessor."""
     OWN_CODE_NEEDED = auto()
-    """A command is about to be sent, or the host could not answer a query."""
+    """A call needs this process's code.
+
+    A command is about to be sent, or the primary worker's code could not answer a query.
+    """
     STARTED_OUTDATED = auto()
-    """The stored schema has something that this code does not know."""
+    """At the node's start, the stored schema has something that this code does not know."""
     STARTED_WITH_DROPS = auto()
-    """Deploying this code would drop stored data."""
+    """At the node's start, it turns out that deploying this code would drop stored data."""
     UP_TO_DATE = auto()
     """After a deploy, this code knows the whole stored schema."""
     DEPLOY_POSSIBLE = auto()
-    """Commands have arrived, and they also run correctly without a deploy."""
+    """Commands have arrived that could deploy this code, but also run correctly without that."""
     DEPLOY_NEEDED = auto()
     """This code cannot run a command or a timer correctly without a deploy."""
     TIMER_DUE = auto()
     """No command has asked for the deploy, but a timer is due or this code has a new schedule."""
     LOSS_POSSIBLE = auto()
-    """Such a deploy could drop data, begin a version, or end a schedule with a missed run."""
+    """The node asks whether a deploy that no command has requested may also lose something.
+
+    The deploy could drop data, begin a new version, or remove a schedule with a missed run.
+    """
 
 
 @attrs.frozen
 class PrimaryMet:
-    """Another process hosts, and has sent its code."""
+    """The event that this process has connected to the primary worker, and received its code."""
 
     code: CodeFingerprint
     must_deploy: bool = False
     """Whether a call of `serve()` in this process waits for its deploy."""
     gave_way_ns: int = 0
-    """When the last live worker began to serve that has this process's code, and gives way."""
+    """In a rollback, when another worker with this process's code called `serve()`; else 0.
+
+    That worker has deployed the code, and has handed the node back to the withdrawn release. If
+    several live workers have done so, this is the latest of their times.
+    """
 
 
 @attrs.frozen
 class SuccessorAnnounced:
-    """The host steps down for a process with this code."""
+    """The event that the primary worker steps down for a process with the given code."""
 
     code: CodeFingerprint
 
 
 @attrs.frozen
 class Failed:
-    """This process could not start the node, or deploy its code."""
+    """The event that this process could not start the node, or deploy its code."""
 
     error: Exception
 
 
 @attrs.frozen
 class RetentionCompared:
-    """This process declares a retention, and has compared it with the stored one."""
+    """The event that this process has compared its declared retention with the stored one."""
 
     is_settled: bool
-    """Whether the two are equal, or a newer live process declares the stored one."""
+    """Whether the stored retention equals that of this process, or that of a newer live process."""
     is_longer: bool
     is_deploying: bool = False
     """Whether commands are deploying this process's code."""
@@ -162,13 +190,17 @@ class Action(Enum):
 
     NOTHING = auto()
     FOLLOW = auto()
-    """Send calls to the host."""
+    """Accept the primary worker, and send calls to it."""
     CHALLENGE = auto()
-    """Ask the host to step down, and hold calls back so that its older code does not run them."""
+    """Ask the primary worker to step down, and hold calls back so that its older code runs none."""
     HOLD_CALLS = auto()
-    """Hold calls back without a challenge, because this process could not take over."""
+    """Hold calls back from the primary worker's older code, but do not ask it to step down.
+
+    This process could not take over: it cannot open the storage, or its start has failed.
+    """
     REJOIN = auto()
-    """Hang up, and meet the host again with the new claim."""
+    """Reconnect to the primary worker and compare the code again, as this process now ranks higher.
+    """
     STEP_DOWN = auto()
     DEPLOY = auto()
     STORE_RETENTION = auto()
@@ -179,7 +211,7 @@ class Action(Enum):
     DEFER = auto()
     """Pause, so that other processes try the lock first."""
     DEFER_LONGER = auto()
-    """Pause for longer, so that even those that defer try first."""
+    """Pause for longer than `DEFER`, so that even the processes that pause try the lock first."""
 
 
 Decision: TypeAlias = tuple[Candidate, Action]
@@ -207,11 +239,14 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case PrimaryMet(primary, True, gave_way_ns) if gave_way_ns > primary.loaded_ns and (
             own.code.is_edit_of(primary)
         ):
-            # That worker has deployed this code, and a start here would give way too.
+            # This is a rollback. Another worker has deployed this code and handed the node back, so
+            # a start in this process would only hand it back again.
             code = attrs.evolve(own.code, gives_way=GivesWay.OUTDATED)
             return decide(attrs.evolve(own, code=code), others, PrimaryMet(primary))
         case PrimaryMet(primary, must_deploy):
-            if must_deploy and own.code.is_edit_of(primary):  # that may have started since the call
+            # The primary worker may have started after this process called `serve()`. Renewing the
+            # time of the call makes this code the later one.
+            if must_deploy and own.code.is_edit_of(primary):
                 own = attrs.evolve(own, code=own.code.served())
             own = attrs.evolve(own, is_superseded=primary.supersedes(own.code))
             is_needed = (
@@ -219,17 +254,19 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             )
             if not (is_needed or own.code.supersedes(primary)):
                 return attrs.evolve(own, primary=primary, failure=None), Action.FOLLOW
-            # Code that cannot start interrupts the service only once.
+            # After a failed start there is no second challenge, so code that cannot start
+            # interrupts the service only once.
             can_start = own.may_run_node and own.failure is None
             return own, Action.CHALLENGE if can_start else Action.HOLD_CALLS
         case SuccessorAnnounced(successor):
-            # A reader with the successor's code would lose the node to the earlier host again.
+            # A process that only reads also waits for the successor, even with the same code: it
+            # would lose the node to the earlier primary worker again.
             defers = successor.supersedes(own.code) or not own.code.has_commanded
             return attrs.evolve(own, is_superseded=defers), Action.NOTHING
         case Happened.PRIMARY_LOST:
             return attrs.evolve(own, primary=None), Action.NOTHING
         case Happened.NODE_FREE:
-            # The pause is finite, because the successor may die before it hosts.
+            # The pause is finite, because the successor may die before it takes the lock.
             if own.is_outranked and not own.code.has_commanded:
                 return own, Action.DEFER_LONGER
             is_second = own.is_superseded or own.failure is not None
@@ -260,7 +297,8 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case RetentionCompared():
             return _set_retention(own, others, event)
         case Happened.STARTED_WITH_DROPS if _may_deploy(others):
-            return own, Action.NOTHING  # only a command may make a rollback impossible
+            # The drop makes a rollback impossible, so it waits for a command.
+            return own, Action.NOTHING
         case Happened.DEPLOY_NEEDED if _may_deploy(others):
             return own, Action.DEPLOY
         case Happened.STARTED_WITH_DROPS | Happened.DEPLOY_NEEDED:
@@ -273,7 +311,10 @@ def _may_deploy(others: Others) -> bool:
 
 
 def _set_retention(own: Candidate, others: Others, event: RetentionCompared) -> Decision:
-    """Store the retention with this process's deploy. A shorter one loses data, as a drop does."""
+    """Decide whether this process stores its declared retention now.
+
+    A shorter retention loses data, as dropping a field does, so it waits for a command or a deploy.
+    """
     done = attrs.evolve(own, has_set_retention=True)
     if event.is_settled or own.has_set_retention or own.is_client:
         return done, Action.NOTHING
@@ -284,9 +325,12 @@ def _set_retention(own: Candidate, others: Others, event: RetentionCompared) -> 
 
 
 def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
-    """Rank this code below other code, and leave the node to a process that has such code."""
+    """Record why this process's code ranks below other code, or that it no longer does.
+
+    If there is a reason, and a live process has another schema, this process steps down for it.
+    """
     if own.is_starting and (own.insists or reason == own.code.gives_way):
-        return own, Action.NOTHING  # otherwise no process might ever host
+        return own, Action.NOTHING  # otherwise the workers might hand the node on forever
     own = attrs.evolve(own, code=attrs.evolve(own.code, gives_way=reason), insists=False)
     if reason and others.have_other_schema():
         return attrs.evolve(own, is_superseded=True), Action.STEP_DOWN
@@ -294,7 +338,10 @@ def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
 
 
 def _insist(own: Candidate) -> Decision:
-    """Claim the node for a call that needs this code, even if this process has given way."""
+    """Ask to become the primary worker, because a call needs this process's code.
+
+    This applies even if this process has stepped down earlier, because its code awaited a deploy.
+    """
     if own.primary is not None and own.code.gives_way == GivesWay.AWAITS_DEPLOY:
         code = attrs.evolve(own.code, gives_way=GivesWay.NO)
         return _claim(attrs.evolve(own, code=code, insists=True))
@@ -302,7 +349,11 @@ def _insist(own: Candidate) -> Decision:
 
 
 def _claim(own: Candidate) -> Decision:
-    """Stop counting as a process that only reads, and have the host's rank compared again."""
+    """Stop counting this process as one that only reads, which lets it take the node over.
+
+    If that may change who should run the node, the process reconnects to the primary worker, so
+    that their code is compared again.
+    """
     own = attrs.evolve(own, code=attrs.evolve(own.code, has_commanded=True))
     if own.primary is not None and (own.has_other_code or own.code.supersedes(own.primary)):
         return attrs.evolve(own, primary=None, is_superseded=False), Action.REJOIN

@@ -1,6 +1,6 @@
-"""What one process knows about the host of a directory, which may be the process itself.
+"""What one process knows about the primary worker of a directory, which may be that process.
 
-Calls read it to find the node, and report their events to it. `election_loop.py` keeps it current.
+Calls read this state to find the node, and report their events to it. `loop.py` keeps it current.
 """
 
 from __future__ import annotations
@@ -36,36 +36,41 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class DeployCheck(Protocol):
-    """Checks this process's deploy before it challenges a host that has another schema."""
+    """Checks this process's deploy before it replaces a primary worker with another schema."""
 
     is_done: bool
 
     @property
     def has_plugin_open(self) -> bool:
-        """Whether it may have files of a storage library open."""
+        """Whether the check may have files of a storage library open."""
 
     def begin(
         self, builder: Callable[[], NodeBuilder], on_done: Callable[[Exception | None], None]
     ) -> bool:
-        """Begin in the background, unless it has begun; False if it is another process's turn.
+        """Begin the check in the background, unless it has begun already.
+
+        Return False if another process is checking its deploy, so that this process has to wait.
 
         `on_done` gets the reason why the code cannot be deployed, if there is one.
         """
 
     def is_worth_waiting_for(self) -> bool:
-        """Tell whether a check goes on, here or in another process, although there is no host."""
+        """Tell whether the node's start should wait for a deploy's check, in any process.
+
+        The election asks this when there is no primary worker.
+        """
 
     def head_start(self) -> HeadStart | None:
-        """Return the result, from which the node starts."""
+        """Return the result of the check, which spares the node's start that work; or None."""
 
     def end(self) -> None:
-        """Abandon the work, or free its result, and let another process check."""
+        """Abandon the check, or free its result, and let another process check its deploy."""
 
 
 class WorkerState:
-    """One process's state in the election; to `decide`, it is the `Others`.
+    """One process's state in the election. It also answers the questions of `rules.Others`.
 
-    Only the background thread changes it. Any thread may read it.
+    Only the connection's background thread changes this state. Any thread may read it.
 
     Args:
         machine: describes the class that the node runs.
@@ -76,34 +81,56 @@ class WorkerState:
     def __init__(self, machine: Description, directory: Directory, own: Candidate) -> None:
         self.machine, self.directory, self.own = machine, directory, own
         self.clock: Clock = SystemClock()
-        """Times the election. It is not the directory's clock, which stands still in a sandbox."""
+        """The election's clock. It is not the directory's clock, which stands still in a sandbox.
+        """
         self.node: Node | None = None
-        """The node, while this process hosts it."""
+        """The running node, while this process is the primary worker."""
         self.node_has_plugin = False
         self.is_start_interrupted = False
-        """Whether Ctrl-C or a cancellation has ended a wait for this start; callers set it."""
+        """Whether Ctrl-C or a cancellation has ended a caller's wait for the node's start.
+
+        The caller's thread sets this, so that a close may abandon the start.
+        """
         self.obstacle = "the node is starting"
-        """The reason why there is no host to call."""
+        """The reason why there is no node to call, for the error of a call that times out."""
         self.changed = asyncio.Event()
-        """This event is set, and replaced, when there is a host or a failure."""
+        """This event is set, and replaced, when a primary worker is found or a start has failed."""
         self.has_looked = asyncio.Event()
-        """This event is set once this process hosts, has failed to, or has found another host."""
+        """This event is set once this process has first looked for a primary worker.
+
+        By then it has found one, has started the node itself, or has ended an attempt without
+        either.
+        """
         self.leave = asyncio.Event()
-        """This event makes this process stop its node."""
+        """Setting this event makes this process stop its node."""
         self.awaits_restore = False
-        """Whether another process has begun to restore the directory, and does not host it yet."""
+        """Whether another process is restoring the directory from a backup, and does not serve yet.
+        """
         self.expects_primary_until_ms = -math.inf
-        """Until then, a worker's node starts or stops, or the next one is about to start."""
+        """Until this time since boot, `serve()` and `open()` wait for a node beyond their timeout.
+
+        It is in the future while a worker starts or stops its node, or is about to take over.
+        """
         self.holder, self.gave_way = HolderNote(directory.path), GaveWayNote(directory.path)
         self.forwards_queries = False
         self.peers, self.membership = Peers(), Membership(machine, directory, own)
         self.have_commanded = self.membership.is_commanded
         self.unlisted_until_ms = 0.0
-        """Until this time, a former host of 0.2.0 may be alive without being connected."""
+        """Until this time, this process assumes that a live process has another schema.
+
+        A former primary worker of 0.2.0 keeps no membership file, so it cannot be seen until it has
+        reconnected as a standby worker.
+        """
         self.met: CodeFingerprint | None = None
-        """The code of the host to which this process is connected, even if it challenges that."""
+        """The code of the primary worker to which this process is connected.
+
+        Unlike `own.primary`, it is also set while this process wants to replace that worker.
+        """
         self.preparation: DeployCheck | None = None
-        """From the first challenge that needs one, until the node starts or another code hosts."""
+        """The check of this process's deploy, while it wants to replace code with another schema.
+
+        The check is kept until this process starts the node, or no longer wants to take over.
+        """
 
     @property
     def has_plugin_open(self) -> bool:
@@ -113,18 +140,27 @@ class WorkerState:
 
     @property
     def other_primary(self) -> CodeFingerprint | None:
-        """The code of another process that hosts, also while this one prepares to take over."""
+        """The code of the primary worker, if that is another process.
+
+        Unlike `own.primary`, it is also known while this process checks its deploy to take over.
+        """
         return self.own.primary or (self.met if self.preparation else None)
 
     @property
     def is_starting(self) -> bool:
-        """Whether a start, its check, a restore or a handover is under way, which may take long."""
+        """Whether a node's start, a deploy's check, a restore or a handover is under way.
+
+        These may take long, so `serve()` and `open()` wait for them beyond their timeout.
+        """
         if self.clock.boot_ms() < self.expects_primary_until_ms:
             return True
         return self.own.is_starting or self.preparation is not None or self.awaits_restore
 
     def report(self, event: Event) -> Action:
-        """Apply an event. The caller carries out the actions that need its connection or node."""
+        """Pass an event to `decide`, and return the action that it has chosen.
+
+        This method carries out `STEP_DOWN`, `REJOIN` and `WARN`, and the caller any other action.
+        """
         self.own, action = decide(self.own, self, event)
         if action is Action.STEP_DOWN:
             self.leave.set()
@@ -136,41 +172,53 @@ class WorkerState:
         return action
 
     def report_call(self, event: Happened) -> None:
-        """Apply the event of a call; if this process now claims the node, make the call wait."""
+        """Report the event of a call to the election.
+
+        If this process now has to compare its code with the primary worker's again, raise a
+        temporary `ClientError`, so that the call waits and is retried.
+        """
         if self.report(event) is Action.REJOIN:
             raise ClientError("the primary worker runs other code", code="UNAVAILABLE")
 
     def notify(self) -> None:
-        """Wake the calls that wait for a host."""
-        # A new event, not `clear`: a call that took the old one must still find it set.
+        """Wake the calls that wait for a primary worker."""
+        # `changed` is replaced instead of cleared, because a call that has taken the old event but
+        # does not wait on it yet must still find it set.
         self.has_looked.set()
         self.is_start_interrupted = False
         self.changed.set()
         self.changed = asyncio.Event()
 
     def note_lock(self) -> None:
-        """Tell the other workers that this one has locked the directory, and is worth the wait."""
+        """Tell the other workers that this process has locked the directory, so that they wait."""
         self.holder.show()
         self.obstacle = "the node is starting"
         self.expects_primary_until_ms = math.inf
 
     def note_deploy(self) -> None:
-        """Tell the workers with this code whether it gives way, once `serve()` has deployed it."""
+        """After `serve()` has deployed this code, tell the other workers if it is a rollback.
+
+        In a rollback, this process leaves the node to the withdrawn release. The note keeps the
+        other workers with this code from each taking the node over, only to hand it back.
+        """
         if self.own.code.is_served and self.own.code.gives_way == GivesWay.OUTDATED:
             self.gave_way.show(self.own.code.to_json())
         else:
             self.gave_way.clear()
 
     def gave_way_ns(self) -> int:
-        """Return `PrimaryMet.gave_way_ns`; 0 if there is no such worker."""
+        """In a rollback, return when a live worker with this code last called `serve()`.
+
+        Only a worker counts that has left the node to the withdrawn release. Without one, return 0.
+        """
         noted, own = map(CodeFingerprint.from_json, self.gave_way.shown()), self.own.code
         return max((one.loaded_ns for one in noted if not own.differs_from(one)), default=0)
 
     def note_command(self) -> None:
-        """Stop counting as a process that only reads."""
+        """Tell the election and the other workers that this process sends commands."""
         self.membership.note_command()
         self.report(Happened.COMMAND_CALLED)
-        if self.node or self.own.primary:  # otherwise this follows when there is a host
+        if self.node or self.own.primary:  # otherwise the election loop offers it later
             self.offer_retention()
 
     def offer_retention(self, *, is_deploying: bool = False) -> None:
@@ -188,11 +236,15 @@ class WorkerState:
 
     def retention(self) -> HistorySection:
         """Return the stored retention, extended so that it keeps what live processes declare."""
-        own = self.directory.history or HistorySection()  # the node starts before it has a file
+        # The node starts before this process has a membership file, so its own retention is added.
+        own = self.directory.history or HistorySection()
         return covering(own, self.directory.stored_history(), *self.membership.retentions())
 
     def new_retention(self) -> HistorySection | None:
-        """Return what is retained once this process has stored its retention, if it may do so."""
+        """Return the retention that will apply once this process has stored its own.
+
+        Return None if this process declares no retention, or may not store it.
+        """
         directory, own = self.directory, self.own
         if directory.history is None or not (directory.is_served or own.code.has_commanded):
             return None
@@ -211,7 +263,7 @@ class WorkerState:
         )
 
     def end_preparation(self) -> None:
-        """Abandon the check of this process's deploy, until it meets a host again."""
+        """Abandon the check of this process's deploy. A later challenge begins a new check."""
         preparation, self.preparation = self.preparation, None
         if preparation is not None:
             preparation.end()
