@@ -19,31 +19,38 @@ if TYPE_CHECKING:
 
 
 class Sockets(NamedTuple):
-    """The sockets that one run of a node has for its kind of machine."""
+    """The sockets that the primary worker serves for one kind of machine, during one node's run."""
 
     servers: dict[Path, Callable[[Node, set[asyncio.Transport]], asyncio.Protocol]]
-    """Makes the host's end of a connection; see `CommandServer`."""
+    """For each socket's path, a function that makes the primary worker's end of a connection.
+
+    The function takes the same arguments as `CommandServer`.
+    """
     on_applied: Callable[[CommitLog, EntryBlock], None] | None = None
-    """Gives the servers the entries of each applied chunk."""
+    """The node calls this with the entries of each applied chunk, if a socket's server needs them.
+    """
 
 
 class PrimaryPart(Protocol):
-    """The part of hosting that depends on the machine; the background thread calls it."""
+    """The part of the primary worker's job that depends on the kind of machine.
+
+    Only the connection's background thread calls it.
+    """
 
     def builder(self, directory: Directory) -> NodeBuilder:
-        """Return the builder of its node."""
+        """Return the builder of the machine's node."""
 
     def sockets(self, directory: Directory) -> Sockets:
-        """Return the sockets for a new run of its node."""
+        """Return the sockets to serve during a new run of the machine's node."""
 
     def has_plugin(self, source: MachineSource) -> bool:
-        """Tell whether its node opens files that a forked child cannot open again."""
+        """Tell whether the machine's node opens files that a forked child cannot open again."""
 
     def is_deployed(self, node: Node) -> bool:
         """Tell whether this process's code has taken effect in its running node."""
 
     def deploy_check(self) -> DeployCheck | None:
-        """Return a new check of its deploy; None if it takes over without one."""
+        """Return a new check of this code's deploy; None if the machine takes over without one."""
 
     def head_start(self) -> HeadStart | None:
-        """Return what local queries have worked out for the start of its node."""
+        """Return the check of the deploy that local queries have made, for the node to reuse."""

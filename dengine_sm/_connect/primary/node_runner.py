@@ -1,4 +1,4 @@
-"""Starts and stops the node of the hosting process, together with its servers and sockets."""
+"""Starts and stops the node of the primary worker, together with its servers and sockets."""
 
 from __future__ import annotations
 
@@ -37,9 +37,13 @@ from dengine_sm.server import Access, NodeServer
 from dengine_sm.server._server import check_server, configured_server
 
 _RETURN_MS = 3000
-"""The time that a displaced host of 0.2.0 has to come back as a standby."""
+"""How long a displaced primary worker of 0.2.0 may take to reconnect as a standby worker."""
 _LOOKS, _LOOK_S = 15, 0.1
-"""A log also counts as out of reach while the first connection to it is being made."""
+"""A close abandons a start only if `_LOOKS` checks in a row, `_LOOK_S` apart, find a reason to.
+
+One check is not enough, because a log also counts as out of reach while the first connection to it
+is being made.
+"""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -63,14 +67,14 @@ def private_server(node: Node, socket: Path) -> NodeServer:
 
 
 def require_deployed(temporary: Node) -> None:
-    """Raise `ConfigError` if a node has another version of a custom machine than its log."""
+    """Raise `ConfigError` if a temporary node's custom machine is not the deployed version."""
     versions = core_of(temporary).manager.versions
     if versions is not None and not versions.is_own:
         raise not_deployed(versions.own, versions.current)
 
 
 class NodeRunner:
-    """Runs a new node each time that this process becomes the host."""
+    """Runs a new node each time that this process becomes the primary worker."""
 
     def __init__(self, worker: WorkerState, part: PrimaryPart, processes: LiveProcesses) -> None:
         self._worker, self._part, self._processes = worker, part, processes
@@ -78,16 +82,26 @@ class NodeRunner:
         self._had_data = False
         """Whether the directory has had data. If it is empty later, no new node may begin there."""
         self._known_log = ""
-        """The identity of the log at the URL, which this process remembers in place of a disk."""
+        """The identity of the shared log that this process has used, or empty.
+
+        It is kept in memory, because the cache directory of a URL may be deleted at any time.
+        """
         self._sockets: dict[Path, tuple[int, int] | None] = {}
-        """The socket files of the running node, as it has made them."""
+        """The inode and change time of each socket file, as the running node has created it."""
         self._checked: dict[tuple[str, str], MachineSource] = {}
-        """A standby builds a node for each try of the lock, and must not repeat the trial run."""
+        """The machine's sources that the loader has checked, by backend and storage.
+
+        A worker builds a node for each try of the lock, and must not repeat the loader's trial run.
+        """
         self.follows_same_code = False
-        """Whether the directory's last host was this process, or one with the same code."""
+        """Whether the last primary worker was this process, or a process with the same code."""
 
     def note_data(self) -> None:
-        """Remember which data a node has served, in this process or in another."""
+        """Remember that the directory has data, or which shared log it is a cache of.
+
+        A later start then refuses an emptied directory or another log. If the log differs already
+        from the remembered one, this raises an error.
+        """
         if not is_cache(self._directory.config):
             self._had_data = True
         elif found := LocalMetadata(self._directory.path / "log").identity:
@@ -111,7 +125,11 @@ class NodeRunner:
         return all(made and made == _identity(path) for path, made in self._sockets.items())
 
     async def start(self, stack: AsyncExitStack, waiting_workers: Callable[[], list[bool]]) -> Node:
-        """Start a node and serve it, until the stack unwinds; see `Role.waiting_workers`."""
+        """Start a node and serve it on its sockets, until `stack` unwinds.
+
+        The stopping node calls `waiting_workers` to learn whether the next workers have the same
+        code.
+        """
         worker, directory = self._worker, self._directory
         sockets = self._part.sockets(directory)
         role = Role(
@@ -132,20 +150,22 @@ class NodeRunner:
             checked=self._checked,
         )
         node, servers = build_as(role, self.builder()), list[NodeServer]()
-        # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
-        # still makes them ours, stop the node, hang up.
-        stack.callback(worker.peers.hang_up)  # last: the standbys find the lock free
+        # The stack unwinds in reverse. It stops accepting standby workers, removes the sockets
+        # while this process still holds the lock, and stops the node. It disconnects the standby
+        # workers last, because they then try the lock, and must find it free.
+        stack.callback(worker.peers.hang_up)
         transports = set[asyncio.Transport]()
         stack.callback(_close_all, transports)
         stack.push_async_callback(self._stop, node, servers)
         with as_written(directory.written):
             await self._start_node(node)
-        if worker.leave.is_set():  # it gives way, and must answer no call
+        if worker.leave.is_set():  # this process steps down at once, and must answer no call
             return node
         protocols: dict[Path, Callable[[], asyncio.Protocol]] = {
             path: partial(server, node, transports) for path, server in sockets.servers.items()
         }
-        # Peers last: a standby that is greeted sends calls at once.
+        # The `peers` socket listens last, because a standby worker sends calls to the other sockets
+        # as soon as it is greeted.
         protocols[directory.peers_socket] = partial(
             worker.peers.accept, self._greeting, self._on_challenge
         )
@@ -183,9 +203,12 @@ class NodeRunner:
             raise NotRunningError("the connection was closed while the node started") from None
 
     async def _abandon(self, limit: asyncio.Timeout) -> None:
-        """End a start at a close, after Ctrl-C or while the log is out of reach.
+        """Cancel the node's start if the connection closes, and the start is not worth finishing.
 
-        Any other start goes on: it may deploy, or owe the snapshot of the host before it.
+        That is so after Ctrl-C, or while the log is out of reach.
+
+        Any other start goes on, because it may deploy, or may have to take the snapshot that the
+        previous primary worker has left to it.
         """
         worker, in_vain = self._worker, 0
         await worker.leave.wait()
@@ -196,7 +219,7 @@ class NodeRunner:
         limit.reschedule(0)
 
     def _head_start(self) -> HeadStart | None:
-        """Return what the preparation has worked out, or else what a local query has."""
+        """Return the head start from the check of this process's deploy, or from local queries."""
         preparation = self._worker.preparation
         prepared = preparation.head_start() if preparation else None
         self._worker.end_preparation()
@@ -218,7 +241,7 @@ class NodeRunner:
         log = core_of(node).log_abilities.cluster
         if log is not None and is_cache(node.config):
             await stack.enter_async_context(SharedRetention(directory, log))
-        # The node holds the lock now, so any socket file is that of a dead host.
+        # The node holds the lock now, so any socket file was left by a dead primary worker.
         for socket in (paths := (directory.socket, *protocols)):
             socket.unlink(missing_ok=True)
             stack.callback(_remove_while_running, node, socket.unlink)
@@ -235,13 +258,15 @@ class NodeRunner:
         self._sockets = {path: _identity(path) for path in paths}
 
     def _pass_on_replay(self, node: Node) -> None:
-        """Count only the replay of the first of the workers that host in turn with the same code.
+        """Tell a custom machine's node how far the first worker with this code replayed the log.
 
-        Otherwise the last one would take itself for a canary, and the host would leave no snapshot.
+        On a shared log, a node may skip its last snapshot if it has replayed commands that other
+        code may have acknowledged. A worker that takes over from the same code replays that code's
+        commands, which must not count, or the last worker of this host would leave no snapshot.
         """
         core, path = core_of(node), self._directory.socket.with_name("replayed")
         if core.shared is not None and (last := core.last_snapshot) is not None:
-            with suppress(OSError, ValueError):  # a host of 0.6.0 writes none
+            with suppress(OSError, ValueError):  # a primary worker of 0.6.0 writes no such file
                 if self.follows_same_code:
                     last.replayed_to = min(last.replayed_to, int(path.read_text()))
             with suppress(OSError):
@@ -249,13 +274,14 @@ class NodeRunner:
         self.follows_same_code = True
 
     async def _stop(self, node: Node, servers: list[NodeServer]) -> None:
-        # Both stop together: the port must be free before the lock is, and the servers' watches
-        # end only when the node stops.
+        # The servers and the node stop together: the port must be free before the node releases the
+        # lock to the next worker, but the servers' watches end only when the node stops.
         await asyncio.gather(*(server.stop(grace_s=0.5) for server in servers), node.stop())
         self._worker.node_has_plugin = False
 
     def _greeting(self) -> CodeFingerprint | None:
-        # A standby may be accepted just before the node stops, and after the host has hung up.
+        # A standby worker may be accepted just before the node stops, and reach this point after
+        # all others were disconnected. Without a greeting, it is disconnected too.
         if (node := self._worker.node) is None:
             return None
         return attrs.evolve(self._worker.own.code, is_deployed=self._part.is_deployed(node))
@@ -278,7 +304,10 @@ def _close_all(transports: set[asyncio.Transport]) -> None:
 
 
 def _remove_while_running(node: Node, remove: Callable[[], None]) -> None:
-    """Leave the file after a failure has released the lock: it may be that of the next host."""
+    """Remove a socket file, but only while the node runs.
+
+    A failed node has released the lock, so the file may belong to the next primary worker.
+    """
     if node.status().running:
         with suppress(OSError):
             remove()

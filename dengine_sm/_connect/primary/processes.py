@@ -1,4 +1,4 @@
-"""Tells the deployer of a node about the processes that share it, and the election its events."""
+"""Links the election to the part of a `Machine`'s node that decides when to deploy."""
 
 from __future__ import annotations
 
@@ -12,13 +12,19 @@ from dengine_sm._connect.election.rules import Action, Failed, Happened
 from dengine_sm._connect.election.worker import WorkerState
 
 _OUTRANKED_MS = 10_000
-"""A reader leaves the node to the service only this often, because that may be unable to start."""
+"""A primary worker that is not the service steps down for the service at most this often.
+
+The service may be unable to start, and each attempt interrupts all calls.
+"""
 
 logger = logging.getLogger("dengine_sm.connect")
 
 
 class LiveProcesses:
-    """The `Processes` of the nodes that one connection hosts."""
+    """Tells this process's node about the other live processes, and the election its events.
+
+    It implements `Processes` for each node that one connection runs.
+    """
 
     def __init__(self, worker: WorkerState) -> None:
         self._worker, self._membership = worker, worker.membership
@@ -31,18 +37,18 @@ class LiveProcesses:
 
     @property
     def process(self) -> Process:
-        """What decides whether this process is the service."""
+        """The facts that decide whether this process is the service."""
         return attrs.evolve(self._process, has_commanded=self._membership.has_commanded)
 
     def deploys_on(self, event: str) -> bool:
-        """Apply an event of the deployer, and tell whether it should deploy now."""
+        """Report an event of the node to the election, and tell whether to deploy now."""
         deploys = self._worker.report(Happened(event)) is Action.DEPLOY
         if deploys and event == Happened.DEPLOY_POSSIBLE and self._worker.node:
             self._worker.offer_retention(is_deploying=True)
         return deploys
 
     def note_claim(self, rank: ServiceRank, service: Service, is_alone: bool) -> None:
-        """Leave the node to a process that is the service, or that can become it."""
+        """Note this process's service rank, and step down if another process has a higher one."""
         worker = self._worker
         self._membership.service = service
         if rank is ServiceRank.SERVICE and is_alone:
@@ -55,6 +61,6 @@ class LiveProcesses:
             worker.report(Happened.OUTRANKED)
 
     def give_up(self, error: Exception) -> None:
-        """Stop hosting, as if the start had failed."""
+        """Stop this process's node with an error, as if its start had failed."""
         self._worker.report(Failed(error))
         self._worker.leave.set()

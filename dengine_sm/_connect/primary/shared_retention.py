@@ -1,4 +1,7 @@
-"""Keeps the retention in a cache equal to that in its log, which outlives the cache."""
+"""Keeps the retention in a URL's cache directory equal to the retention in its shared log.
+
+The log needs a copy, because the cache directory may be deleted.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +23,21 @@ _POLL_S = _LAST_TRY_S = 1.0
 
 
 class SharedRetention:
-    """Passes on each change within an `async with` block, whichever side has made it."""
+    """Copies each change of the retention from the cache directory to the shared log, or back.
+
+    It polls both for the duration of an `async with` block.
+    """
 
     def __init__(self, directory: Directory, log: ClusterLog) -> None:
         self._directory, self._log = directory, log
         self._seen = Retention()
-        # If the log has none, an earlier host has stopped before it could pass the cache's on.
+        # If the log has no retention, an earlier primary worker has stopped before it could copy
+        # the cache's retention there.
         self._known = directory.stored_history() if log.retention.set_ns else HistorySection()
         is_own = self._known == directory.history
         if is_own and 0 < log.retention.set_ns < directory.history_stored_ns():
-            # The store may have been too full for the earlier host to pass it on.
+            # The log's store may have been too full for the earlier primary worker to copy the
+            # cache's newer retention there.
             self._seen, self._known = log.retention, HistorySection(*log.retention[1:])
 
     async def __aenter__(self) -> None:
@@ -52,7 +60,7 @@ class SharedRetention:
     async def _pass_on(self) -> None:
         directory = self._directory
         stored = directory.stored_history() if directory.has_stored_history() else self._known
-        # A cache that was deleted has no retention, but nobody has asked for that.
+        # A deleted cache has no retention, which must not be copied to the log as a change.
         if stored != self._known and directory.has_stored_history():
             # The later change wins also if this computer's clock is behind.
             new = Retention(max(time.time_ns(), self._seen.set_ns + 1), *attrs.astuple(stored))

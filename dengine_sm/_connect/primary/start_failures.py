@@ -30,22 +30,34 @@ from dengine_sm.files import is_full_disk
 from dengine_sm.node._commands.failed_command import failed_command
 
 _AFTER_LASTING_MS = 10_000
-"""After a lasting failure, only a call that comes so much later causes another start."""
+"""After a start has failed in a way that a retry would repeat, the next start waits this long.
+
+Even then, only a call causes that start.
+"""
 _CACHE_FAULTS = 3
-"""So many starts in a row may fail on the files of a cache before a call hears of it."""
+"""This many starts in a row may fail on a cache directory's files before calls raise the error."""
 
 
 class StartFailures:
-    """The failed starts of one process. A failure is lasting if each replay would fail alike."""
+    """Classifies the failed starts of one process's node, and decides when to try again.
+
+    A failure is called lasting if each further start would fail in the same way.
+    """
 
     def __init__(self, worker: WorkerState) -> None:
         self._worker = worker
         self.gave_up_ms: int | None = None
-        """When a start had a lasting failure, until a call asks for another one."""
+        """When a start failed in a way that a retry would repeat, as a time since boot.
+
+        No start is tried while this is set. A later call resets it to None.
+        """
         self.cache_faults = 0
 
     def excuse(self, error: Exception) -> bool:
-        """Count a failure that a deleted cache may have caused; False if calls must raise it."""
+        """Tell whether to retry a failed start silently, because its cache may have been deleted.
+
+        Only a few failures in a row are excused. After False, calls raise the error.
+        """
         is_excused = self.cache_faults < _CACHE_FAULTS and self._may_be_wiped(error)
         self.cache_faults += is_excused
         return is_excused
@@ -60,7 +72,7 @@ class StartFailures:
         return is_of_files or not os.path.exists(directory.path / "LOCK")
 
     def is_lasting(self, error: Exception) -> bool:
-        """Tell whether the machine's code has failed in a start that runs it on the log."""
+        """Tell whether a start has failed in a custom machine's code, and so would fail again."""
         return self._worker.machine.deploys_at_start and (
             isinstance(error, PluginError | StorageFormatError | StateDivergenceError)
             or is_machines_own(error)
@@ -68,10 +80,12 @@ class StartFailures:
         )
 
     def explain_lasting_failure(self, is_known: bool) -> None:
-        """Raise a `ClientError` for a call that must not get a lasting failure of the start itself.
+        """Raise a `ClientError` in place of a failed start's own error, if that would mislead.
 
-        The cause of such a failure may pass, so this also has the start retried from time to time.
-        `is_known` says that the call has certainly not run.
+        This applies only to a lasting failure, which each further start would repeat.
+
+        Its cause may still be removed, so this method also allows another start from time to time.
+        `is_known` says that the call which needs the node has certainly not run.
         """
         worker = self._worker
         if (error := worker.own.failure) is None or not self.is_lasting(error):
@@ -98,8 +112,8 @@ class StartFailures:
 
 
 def is_machines_own(error: Exception) -> bool:
-    """Tell whether a failed start has passed on what a state machine raised."""
-    if isinstance(error, ClientError) and failed_command(error):  # of a call in `apply`
+    """Tell whether the error of a failed start was raised by the state machine's own code."""
+    if isinstance(error, ClientError) and failed_command(error):  # `apply` has made a failing call
         return True
     return isinstance(error, Rejected | QueryError | SelfCallError) or not isinstance(
         error, DEngineError
@@ -115,7 +129,7 @@ def not_deployed(own: str, deployed: str) -> ConfigError:
 
 
 def other_version(own: str, deployed: str) -> DEngineError:
-    """Return the error of a sender to which a strict service has refused a session."""
+    """Return the error for a process whose version a strict service has refused a session."""
     if is_older(own, deployed):
         return UpgradeRequiredError(
             f"the service runs {deployed!r}, and takes no command of {own!r}: this process needs "
