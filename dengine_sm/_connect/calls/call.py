@@ -17,7 +17,10 @@ class Call(ABC):
     """
 
     waiter: Waiter
-    """Gets the result or the error. The dispatcher sets it before it queues the call."""
+    """The queue or future on which the caller waits for the result or the error.
+
+    The dispatcher sets it before it queues the call.
+    """
     session: tuple[int, int] | None = None
     """The id of the session that the call has borrowed, and the call's sequence number in it."""
     may_have_run = False

@@ -43,11 +43,15 @@ from dengine_sm.node._session import (
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
 _MAX_BATCH_BYTES = 1 << 20
 _GATHER_S = 0.002
-"""After a batch of several calls, the next batch waits this long for their callers to return."""
+"""After a batch of several calls, the next batch waits this long for their callers' next calls."""
 
 
 class CommandQueue:
-    """Any thread may add and abandon calls; `run` sends them, one batch at a time."""
+    """The commands of one connection that wait to be sent.
+
+    Any thread may add and abandon calls. `run` sends them from the background thread, one batch at
+    a time.
+    """
 
     def __init__(self, sender: Sender) -> None:
         self.sender, self._worker, self._timeout_s = sender, sender.worker, sender.timeout_s
@@ -60,7 +64,8 @@ class CommandQueue:
         self._is_asleep = False
         """Whether `run` waits for the future `_arrived`, and no caller has woken it yet."""
         self._expected = 0
-        """`run` sleeps until this many calls wait."""
+        """While `_gather` collects a batch, the number of waiting calls that wakes `run`; else 0.
+        """
         self.session_ids: set[int] = set()
         """The sessions that this connection has opened, and does not know to have expired."""
         self._idle_sessions: list[tuple[int, int]] = []
@@ -82,7 +87,8 @@ class CommandQueue:
             self._append([call])
 
     def _append(self, calls: list[Call]) -> None:
-        # Waking comes first: after Ctrl-C between the two steps, the calls would never be sent.
+        # `run` is woken before the calls are added. In the other order, Ctrl-C between the two
+        # steps would leave calls in the queue that are never sent.
         if self._is_asleep and len(self._waiting) + len(calls) >= self._expected:
             self._loop.call_soon_threadsafe(_resume, self._arrived, context=Context())
             self._is_asleep = False
@@ -90,7 +96,10 @@ class CommandQueue:
             self._waiting[call] = None
 
     def abandon(self, call: Call) -> None:
-        """Make no further attempt at a call. If `may_have_run` is False afterwards, it stays so."""
+        """Make no further attempt at a call.
+
+        If the call's `may_have_run` is False afterwards, its command has not run and never will.
+        """
         with self._lock:
             call.is_abandoned = True
             self._waiting.pop(call, None)
@@ -148,7 +157,10 @@ class CommandQueue:
             self._is_asleep, self._expected = False, 0
 
     def _take(self) -> list[Call]:
-        """Remove the next batch. Either all or none of its calls may have run already."""
+        """Remove the next batch of calls from the queue, and return it.
+
+        A batch does not mix calls that may have run already with calls that have certainly not run.
+        """
         calls, size_bytes = list[Call](), 0
         with self._lock:
             for call in [*islice(self._waiting, MAX_BATCH_COMMANDS)]:
@@ -227,7 +239,7 @@ class CommandQueue:
         return outcome
 
     def _conclude_error(self, call: Call, error: Exception, was_in_doubt: bool) -> Exception | None:
-        """Return the caller's error after a failed attempt, or None if another one may succeed."""
+        """Return the caller's error after a failed attempt, or None to make another attempt."""
         if isinstance(error, ProposalOutcomeUnknown):
             error = lasting_like(error, failure(str(error), "UNAVAILABLE", is_known=False))
         is_unknown = isinstance(error, ClientError) and not error.outcome_known

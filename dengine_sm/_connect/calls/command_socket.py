@@ -3,8 +3,8 @@
     request   size of the payload, the payload
     answer    size of the value, an outcome from `Answer`, the value
 
-A connection carries one request at a time, and each request is one attempt. The socket of `feed.py`
-has the same framing.
+A connection carries one request at a time, and each request is one attempt. The socket of
+`application/_hosted/connect/feed.py` has the same framing.
 
 The payload of a batch of commands is `Sender.socket_prefix`, and then a CBOR array of the commands.
 The answer has an item for each command: `[is_refusal, index, outcome, value]`, or an error as
@@ -40,7 +40,8 @@ MOST_BYTES = 256 << 20
 SIZE, _HEAD = Struct(">I"), Struct(">IB")
 QUERY_BIT, _STALE_BIT = 1 << 31, 1 << 30
 NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
-"""Suppresses SIGPIPE, in case the program dies of it. Not every platform has this flag."""
+"""The flag of `send` that suppresses SIGPIPE, which could kill the program; 0 where it is missing.
+"""
 CHUNK_BYTES = 1 << 16
 _OUTCOMES = {one.value: one for one in Outcome}
 
@@ -55,16 +56,17 @@ class Answer(IntEnum):
 
 
 class CommandClient:
-    """A caller's end of the socket; it connects when it is used."""
+    """A caller's end of the command socket or the feed socket; it connects when it is used."""
 
     def __init__(self, path: str, timeout_s: float) -> None:
         self._path, self._timeout_s = path, timeout_s
         self._socket: socket.socket | None = None
         self._asking: socket.socket | None = None
-        """The connection of the last call, if that was a query."""
+        """The connection of the last request if that was a query, for `interrupt_query`; else None.
+        """
 
     def interrupt_query(self) -> None:
-        """Make a query that another thread waits for fail."""
+        """Shut the connection down if another thread waits on it for a query, so that it fails."""
         if (connection := self._asking) is not None:
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
@@ -83,11 +85,11 @@ class CommandClient:
         is_query: bool = False,
         may_be_stale: bool = False,
     ) -> ApplyResult | None:
-        """Run a command; return None if it has certainly not run.
+        """Send one request and return its answer; return None if the request has certainly not run.
 
-        That includes the cases that there is no host, or one of 0.2.0, which has no such socket.
-        A `timeout_s` replaces the timeout of the present connection. A query that has no result
-        for any reason but the connection also returns None.
+        The result is also None if there is no primary worker, or one of 0.2.0, which has no such
+        socket. For a query, it is also None if the primary worker could not answer. A `timeout_s`
+        replaces the timeout of the present connection.
 
         Raises:
             ProposalOutcomeUnknown: the command was sent, and no result has arrived.
@@ -163,7 +165,7 @@ class SocketPool:
             client.close()
 
     def close(self) -> None:
-        """Disconnect, and make the queries fail that still wait for an answer."""
+        """Close all connections, which fails the queries that still wait for an answer."""
         self._is_closed = True
         for client in self._sockets:
             client.interrupt_query()
@@ -192,11 +194,11 @@ def send_batch(client: CommandClient, prefix: bytes, commands: Sequence[bytes]) 
 
 
 class CommandServer(asyncio.Protocol):
-    """The host's end of one connection; a subclass runs the requests.
+    """The primary worker's end of one connection to its socket; a subclass runs the requests.
 
     Args:
         node: runs the commands.
-        transports: the open connections, which the host closes when it stops.
+        transports: the open connections, which the primary worker closes when it stops.
     """
 
     def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
@@ -251,5 +253,5 @@ class CommandServer(asyncio.Protocol):
 
 
 def framed(outcome: Answer, value: bytes | None) -> bytes:
-    """Return an answer as it is sent."""
+    """Encode an answer for the socket: the size of the value, the outcome, and the value."""
     return _HEAD.pack(len(value or b""), outcome) + (value or b"")

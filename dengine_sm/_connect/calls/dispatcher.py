@@ -65,7 +65,10 @@ class Dispatcher(LoopThread):
         self._command_socket = SocketPool(path, router.timeout_s, 1)
         self.query_sockets = SocketPool(path, router.timeout_s, _QUERY_SOCKETS)
         self._awaited: set[object] = set()
-        """The coroutines with a timeout that callers await. The router may not have them yet."""
+        """The coroutines with a timeout that async callers await.
+
+        `wait_for_calls` needs them, because the background thread may not have begun them yet.
+        """
         self.start()
         self.call_soon(router.start)
 
@@ -75,7 +78,7 @@ class Dispatcher(LoopThread):
         """Commit a command at most once, and block until it has a result."""
         primary = self.worker.own.primary if self.worker else None
         outcome = None
-        # A command that has no others to share a batch with goes from this thread to the socket.
+        # If no other command waits to share a batch, this thread sends the command itself.
         is_alone = primary and self._queue.is_idle and self._queue.sender.may_send_directly(primary)
         if is_alone and not call.is_task and (socket := self._command_socket.take()):
             try:
@@ -118,7 +121,10 @@ class Dispatcher(LoopThread):
         raise self.for_caller(outcome or too_late(self.router.timeout_s, call.may_have_run))
 
     def for_caller(self, error: Exception) -> Exception:
-        """Return an error that one caller can raise; the calls of a batch may share one object."""
+        """Prepare an error for one caller to raise.
+
+        A `ClientError` is copied, because all calls of a batch may have got the same object.
+        """
         if type(error) is ClientError:
             shared, error = error, ClientError(str(error), code=error.code)
             error.is_lasting = shared.is_lasting
@@ -135,7 +141,10 @@ class Dispatcher(LoopThread):
         writes: bool = False,
         began_s: float | None = None,
     ) -> T:
-        """Do what `LoopThread.run` does, and name an unreachable log as the cause of an error."""
+        """Run a coroutine in the background thread, and block until it has a result.
+
+        If the log is out of reach, a `ClientError` is extended to name that cause.
+        """
         try:
             return super().run(work, timeout_s, writes, began_s)
         except ClientError as exc:
@@ -167,7 +176,7 @@ class Dispatcher(LoopThread):
             self._awaited.discard(work)
 
     def note_interrupt(self) -> None:
-        """Let a close give up the start that a caller has stopped waiting for."""
+        """Note that a caller was interrupted while the node starts, so a close may abandon that."""
         worker = self.worker
         # The first attempt imports and tries the machine before the node starts.
         if worker is not None and (worker.own.is_starting or not worker.has_looked.is_set()):
@@ -176,9 +185,9 @@ class Dispatcher(LoopThread):
     # Closing
 
     def finish_tasks(self) -> None:
-        """Let the tasks end that this process's node has begun, while calls still work."""
+        """Wait for the running tasks of this process's node, while they can still make calls."""
         if self.router.election is not None and self.is_alive() and not self._patience_s():
-            with suppress(ClientError):  # another thread has closed it
+            with suppress(ClientError):  # another thread has closed the connection
                 self.run(self.router.election.finish_tasks())
 
     def wait_for_calls(self, may_succeed: Callable[[], bool]) -> None:
@@ -201,7 +210,11 @@ class Dispatcher(LoopThread):
                 self.query_sockets.close()
 
     def _patience_s(self) -> float | None:
-        """After Ctrl-C, leave a start to end in the background: nothing can interrupt a `load`."""
+        """Return how long a close waits for the background thread; None means without a limit.
+
+        There is a limit only after Ctrl-C during the node's start. Nothing can interrupt a
+        machine's `load`, so that start is left to end in the background.
+        """
         if (worker := self.worker) is None or worker.node or worker.other_primary:
             return None
         return _INTERRUPTED_S if worker.is_start_interrupted else None
@@ -210,11 +223,14 @@ class Dispatcher(LoopThread):
         _wait_while(self._has_direct_calls, FINISH_S)
 
     def _has_direct_calls(self) -> bool:
-        """Tell whether a call is under way that a close has to wait for before the router's."""
+        """Tell whether a call is under way that bypasses the background thread.
+
+        The router does not know such calls, so a close waits for them before it closes the router.
+        """
         return self._command_socket.is_in_use or self.query_sockets.is_in_use
 
 
 def _wait_while(condition: Callable[[], bool], limit_s: float) -> None:
     end_s = time.monotonic() + limit_s
-    while condition() and time.monotonic() < end_s:  # an event would cost every call
+    while condition() and time.monotonic() < end_s:  # an event would slow every call
         time.sleep(0.002)

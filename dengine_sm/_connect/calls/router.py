@@ -1,6 +1,6 @@
 """Runs in a connection's background thread, and takes queries to the node wherever that runs now.
 
-It also starts and stops the election and the queue of commands.
+The router also starts and stops the election and the queue of commands.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ class Router:
 
     @property
     def has_calls(self) -> bool:
-        """Whether a command, a query or a probe is under way in the background thread."""
+        """Whether a command, a query or a status call is under way in the background thread."""
         return self._reads > 0 or not self.queue.is_idle
 
     def start(self) -> None:
-        """Allow calls, and begin to compete for the directory."""
+        """Allow calls, and start the tasks of the election and of the queue of commands."""
         self.client.servers.open()
         if self.election is not None:
             self._electing = asyncio.create_task(self.election.run())
@@ -55,7 +55,7 @@ class Router:
         """Let the calls finish that are under way, hand the node over, and fail the other calls."""
         self._is_closing = self.queue.is_closing = True
         finishing = Backoff(FIRST_PAUSE_S, timeout_s=FINISH_S)
-        while self.has_calls and finishing.left_s() > 0:  # an event would cost every call
+        while self.has_calls and finishing.left_s() > 0:  # an event would slow every call
             await finishing.pause()
         try:
             await self._disconnect()
@@ -95,11 +95,12 @@ class Router:
                     raise
 
     async def probe(self, ask: Callable[[], Awaitable[T]], timeout_s: float) -> T:
-        """Ask the node for a scrape or a health check, which cannot wait as long as a call."""
+        """Ask the node for its metrics or status, with a shorter timeout than other calls."""
         try:
             async with asyncio.timeout(timeout_s):
                 if self.worker and self.worker.other_primary and not self.worker.own.primary:
-                    with suppress(ClientError):  # the host serves while this process checks
+                    # The primary worker still serves while this process checks its deploy.
+                    with suppress(ClientError):
                         return await ask()
                 return await self.retry(lambda _: ask())
         except TimeoutError:
@@ -142,12 +143,13 @@ class Router:
         """Tell whether a query has failed only because the node or its log is out of reach."""
         if isinstance(error, ClientError):
             return error.code in TEMPORARY and not error.is_lasting
-        return isinstance(error, CommitLogError) and not error.is_lasting  # of this process's start
+        # A `CommitLogError` comes from a failed start of this process's own node.
+        return isinstance(error, CommitLogError) and not error.is_lasting
 
     async def pause_watch(self) -> None:
-        """Wait before a watch asks again; raise `ClientError` at a close."""
+        """Wait before a watch asks again; raise `ClientError` if the connection is closing."""
         try:
             await asyncio.sleep(_WATCH_PAUSE_S)
         finally:
-            if self._is_closing:  # also if that has cancelled the wait
+            if self._is_closing:  # also if the close has cancelled the wait
                 raise closed()

@@ -17,9 +17,10 @@ class SelfCallError(ClientError, RuntimeError):
 
 
 def own_worker(directory: Directory | None) -> WorkerState | None:
-    """Return the host of a directory, if the caller is the thread of one of its machines.
+    """Return the worker of a directory, if the calling thread runs one of that worker's machines.
 
-    That includes the machines of trials: a `load` that passes there must also work at a start.
+    A machine in a trial run counts too, because a `load` that passes its trial must also work when
+    the node starts.
     """
     worker: WorkerState | None = current.owner
     if worker is None or directory is None:
@@ -28,7 +29,7 @@ def own_worker(directory: Directory | None) -> WorkerState | None:
 
 
 def self_call(call: str, worker: WorkerState) -> SelfCallError:
-    """Return the error for such a call."""
+    """Return the error for a machine that calls its own node from the machine's thread."""
     return SelfCallError(
         f"{call}: {worker.machine.cls.__name__} cannot call its own node from the machine's "
         "thread, because it would wait for itself. Use the attributes and methods of self, or make "

@@ -60,10 +60,13 @@ class Sender(ABC):
 
     @abstractmethod
     def may_send_directly(self, primary: CodeFingerprint) -> bool:
-        """Tell whether a command may go to a primary worker without `route`; any thread may ask."""
+        """Tell whether a command may skip `route`, and go straight to the given primary worker.
+
+        Any thread may call this.
+        """
 
     async def send(self, node: Node | None, commands: Sequence[bytes]) -> Outcomes:
-        """Make one attempt to commit commands, in the place that `route` has returned."""
+        """Make one attempt to commit commands in `node`, or in another process if it is None."""
         if node is not None:
             return await self.commit_here(node, commands)
         if self.worker is not None:
@@ -77,7 +80,10 @@ class Sender(ABC):
     @staticmethod
     @abstractmethod
     async def commit_here(node: Node, commands: Sequence[bytes]) -> Outcomes:
-        """Make one attempt to commit commands in this process, also for the command socket."""
+        """Make one attempt to commit commands in this process's node.
+
+        The primary worker also uses this for the commands that arrive on its command socket.
+        """
 
     @abstractmethod
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:

@@ -11,7 +11,7 @@ from dengine_sm.log._outage import noted_cause
 
 
 def add_cause(error: BaseException, directory: Directory | None) -> None:
-    """Extend the message of a call that has got no result, unless it names the cause already."""
+    """If a call has got no result while the shared log is out of reach, say so in its error."""
     if not isinstance(error, ClientError) or directory is None or directory.has_own_log:
         return
     if error.code in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "UNKNOWN"):

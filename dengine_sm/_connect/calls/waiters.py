@@ -1,4 +1,4 @@
-"""How a caller waits for an outcome that another thread has, without a task or a timer each."""
+"""Lets callers wait for outcomes from another thread, without a task or a timer for each call."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 Waiter: TypeAlias = "SimpleQueue[Any] | asyncio.Future[Any]"
-"""A blocking caller's queue, or a future of the caller's event loop. Its first outcome counts."""
+"""What a caller waits on: a queue if it blocks, or else a future of its event loop.
+
+Only the first outcome that a waiter gets counts.
+"""
 
 
 def tell(outcomes: Iterable[tuple[Waiter, object]]) -> None:
@@ -36,13 +39,13 @@ def _set_results(outcomes: list[tuple[asyncio.Future[Any], object]]) -> None:
 class Deadlines:
     """Ends the waits for futures after one fixed time, with one timer for each event loop.
 
-    The timer belongs to the caller's loop, because a command may block the node's.
+    The timer runs in the caller's event loop, because a command may block the node's event loop.
     """
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
         self._waiting = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[Any, float]]()
-        """The futures with their deadlines, the earliest first."""
+        """For each event loop, its awaited futures with their deadlines, the earliest first."""
 
     async def wait(self, future: asyncio.Future[Any]) -> Any:
         """Return the result of a future; None if the time is over."""
