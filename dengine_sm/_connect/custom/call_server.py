@@ -22,7 +22,7 @@ _REQUEST_WITHOUT_VERSION = Envelope.of(0, 0)
 
 
 class CustomServer(CommandServer):
-    """Runs the commands and queries of one connection."""
+    """Runs the commands and queries that another worker sends to a custom state machine."""
 
     def _run(self, command: bytes) -> None:
         self._running = asyncio.create_task(self._commit([*map(Envelope, decode(command))]))
@@ -30,7 +30,7 @@ class CustomServer(CommandServer):
     async def _commit(self, envelopes: list[Envelope]) -> None:
         strict_version = core_of(self._node).manager.sessions.strict_version
         if strict_version and _REQUEST_WITHOUT_VERSION in envelopes:
-            # Only a worker of 0.6.0 or earlier names no version, and that has no strict class.
+            # Only a worker of 0.6.0 or earlier names no version, and its class cannot be strict.
             text = (
                 f"the service runs the strict version {strict_version!r}: this process needs the "
                 "upgrade to that version, and to dengine-sm 0.7.0 or later"
@@ -54,5 +54,5 @@ class CustomServer(CommandServer):
             self._write(Answer.APPLIED, outcome)
         elif isinstance(outcome, QueryError):
             self._write(Answer.REJECTED, brief_text(outcome).encode())
-        else:  # the caller repeats it over gRPC, which has the errors' codes
+        else:  # the caller repeats the query over gRPC, which carries the error's code
             self._write(Answer.NOT_RUN)

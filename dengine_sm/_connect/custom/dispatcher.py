@@ -26,13 +26,15 @@ _FINAL = (bytes, QueryError)
 
 
 class CustomDispatcher(Dispatcher):
-    """Asks the node or the primary worker directly, and leaves a failed query to the router.
+    """Sends a custom machine's queries from the caller's thread to the node or primary worker.
+
+    A query that gets no answer in that way is repeated by the router.
 
     Args:
         router: a router that is not started yet.
-        max_staleness_s: how long before a query its read barrier may have begun. Without a new one,
-            it still sees the connection's earlier calls: the same node has answered those, or else
-            it has caught up with the log at its start.
+        max_staleness_s: for how long after a read barrier further queries may skip theirs. Such a
+            query still sees the connection's earlier calls: either the same node has answered those
+            calls, or a new node has caught up with the log at its start.
     """
 
     router: CustomRouter
@@ -40,12 +42,12 @@ class CustomDispatcher(Dispatcher):
     def __init__(self, router: CustomRouter, max_staleness_s: float) -> None:
         self._threads = QueryThreads()
         self._asking: set[Waiter] = set()
-        """The callers of the queries that this process's node has."""
+        """The waiters of the queries that this process's own node has yet to answer."""
         self._max_staleness_s, self._barrier_s = max_staleness_s, -math.inf
         super().__init__(router, None)
 
     def query(self, query: bytes) -> bytes:
-        """Return the machine's answer."""
+        """Return the machine's answer to a query, blocking the caller until it arrives."""
         began_s, outcome = time.monotonic(), None
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
         route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(
@@ -66,7 +68,7 @@ class CustomDispatcher(Dispatcher):
         return self._answer_of(outcome, may_be_stale, began_s)
 
     async def query_async(self, query: bytes) -> bytes:
-        """Do the same without blocking the caller's event loop."""
+        """Return the machine's answer to a query, without blocking the caller's event loop."""
         began_s, outcome = time.monotonic(), None
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
         route = self._begin(query, may_be_stale, asyncio.get_running_loop().create_future)
@@ -86,8 +88,9 @@ class CustomDispatcher(Dispatcher):
         return self._answer_of(outcome, may_be_stale, began_s)
 
     def _answer_of(self, outcome: bytes | QueryError, may_be_stale: bool, began_s: float) -> bytes:
-        """Note the read barrier of a query, and return its answer."""
-        if not may_be_stale and began_s > self._barrier_s:  # a lost race only costs a barrier
+        """Return a query's answer or raise its error, and note when its read barrier began."""
+        # No lock is needed: if an older time overwrites a newer one, that only costs a barrier.
+        if not may_be_stale and began_s > self._barrier_s:
             self._barrier_s = began_s
         if isinstance(outcome, QueryError):
             raise outcome
@@ -113,7 +116,8 @@ class CustomDispatcher(Dispatcher):
                 self._asking.discard(waiter)
                 raise
             return waiter
-        # The router sends the first query to each host, because the election has a say in that.
+        # The first query to each primary worker goes through the router, because the election may
+        # then decide that this process takes over.
         primary = self.worker and self.worker.own.primary
         return (
             self.query_sockets.take() if primary and primary is self.router.asked_primary else None
@@ -130,7 +134,8 @@ class CustomDispatcher(Dispatcher):
             return None
         finally:
             self.query_sockets.put_back(socket)
-        if result is None or self.worker.own.primary is not primary:  # a successor may be older
+        # If the primary worker has changed meanwhile, older code may have given the answer.
+        if result is None or self.worker.own.primary is not primary:
             return None
         return (
             (result.value or b"")
@@ -141,7 +146,7 @@ class CustomDispatcher(Dispatcher):
     def _repeat(
         self, query: bytes, may_be_stale: bool, began_s: float
     ) -> Coroutine[Any, Any, bytes]:
-        """Return the router's attempts at a query that has no answer, if time is left."""
+        """Return a coroutine in which the router retries a query; raise if no time is left."""
         if (spent_s := time.monotonic() - began_s) >= self.router.timeout_s:
             raise self._too_late()
         return self.router.query(query, spent_s, may_be_stale)

@@ -1,4 +1,4 @@
-"""Finds the custom state machine that `connect` was given, and answers for it."""
+"""Finds the custom state machine that `connect` was given, and makes it a `Connectable`."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ _UNSET = StateMachineSection()
 
 @attrs.frozen
 class CustomMachine:
-    """A custom state machine. It is both `Connectable` and its own `PrimaryPart`."""
+    """A custom state machine, as `connect` needs it: both a `Connectable` and a `PrimaryPart`."""
 
     cls: type[Any]
     section: StateMachineSection
-    """Names its backend and has the options, unless the node constructs the class itself."""
+    """The machine's backend and options; the defaults if the node constructs the class itself."""
     format: str
     same_commands_as: tuple[str, ...]
     needs_serve: bool
 
     def describe(self) -> Description:
-        """Describe it by its `snapshot_format`, which has the same name for all versions."""
+        """Describe the machine for the election, with name and version from `snapshot_format`."""
         name, _, number = self.format.rpartition("/")
         return Description(
             cls=self.cls,
@@ -82,12 +82,13 @@ class CustomMachine:
         if worker is not None:
             election = ElectionLoop(worker, self, settings.service_context(worker.directory))
         router = CustomRouter(CustomSender(client, election, self.format, self.same_commands_as))
-        # A directory has no barrier to save, and the next of several servers may lag.
+        # Stale queries are only for a shared log. With an embedded log they would save nothing, and
+        # of several servers, the next one that is asked may lag behind.
         is_shared = worker is not None and not worker.directory.has_own_log
         return CustomDispatcher(router, settings.max_staleness_s if is_shared else 0.0)
 
     def builder(self, directory: Directory) -> NodeBuilder:
-        """Return the builder of its node."""
+        """Return the builder of the machine's node."""
         return _builder(self.cls, self.section, directory.config)
 
     def sockets(self, directory: Directory) -> Sockets:
@@ -97,18 +98,18 @@ class CustomMachine:
         return Sockets({directory.command_socket: CustomServer})
 
     def has_plugin(self, source: MachineSource) -> bool:
-        """Tell whether it keeps its state in files."""
+        """Tell whether the machine keeps its state in files, which a forked child cannot reopen."""
         return ON in source.name or source.survives is not Survives.NOTHING
 
     def is_deployed(self, node: Node) -> bool:
-        """Return True, because its version takes effect when its node starts."""
+        """Return True, because a custom machine's version takes effect when its node starts."""
         return True
 
     def deploy_check(self) -> None:
-        """Return nothing, because only its node can read its state."""
+        """Return no deploy check, because only the node can read a custom machine's state."""
 
     def head_start(self) -> None:
-        """Return nothing, for the same reason."""
+        """Return no head start, because only the node can read a custom machine's state."""
 
 
 def is_custom(machine: object) -> bool:
@@ -158,7 +159,11 @@ def find_custom(machine: str | type[Any], config: NodeConfig) -> CustomMachine:
 
 
 def _sample(machine: str | type[Any], section: StateMachineSection, config: NodeConfig) -> Any:
-    """Construct a machine without the loader's trial, which must not open storage before a fork."""
+    """Construct a sample of the machine, from which `connect` reads its format and traits.
+
+    The loader's trial run is skipped, because it would open storage, and the process may still
+    fork.
+    """
     try:
         with scratch_directory() as scratch:
             if isinstance(machine, type) and section == _UNSET:

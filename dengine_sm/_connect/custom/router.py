@@ -23,9 +23,12 @@ class CustomRouter(Router):
         super().__init__(sender)
         self._sender = sender
         self.asked_primary: CodeFingerprint | None = None
-        """The other process to which the election has last let a query go."""
+        """The primary worker to which the election last allowed this process to send a query."""
         self._accepting_primary: CodeFingerprint | None = None
-        """The process with another version that has last given a status call a session."""
+        """The last primary worker with another version that has accepted this process's version.
+
+        `status` finds that out by opening a session, and does so only once for each primary worker.
+        """
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status; not ready if the node takes no command of this version."""
@@ -36,7 +39,7 @@ class CustomRouter(Router):
             try:
                 try:
                     await self.queue.open_sessions(self._sender.route(()), 1)
-                except ClientError:  # the socket may still have led to the previous host
+                except ClientError:  # the socket may still have led to the previous primary worker
                     await self.queue.open_sessions(self._sender.route(()), 1)
             except DEngineError as exc:
                 return status | {"ready": False, "problem": str(exc)}
@@ -64,12 +67,16 @@ class CustomRouter(Router):
         return await self.retry(ask, spent_s=spent_s)
 
     async def wait_for_change(self, query: bytes, answer: bytes) -> None:
-        """Return when a query may have another answer, also in the primary worker."""
+        """Return when a query may have another answer than `answer`.
+
+        The wait uses the node's gRPC socket, even if this process is the primary worker.
+        """
         try:
-            # The next query waits for a node; one of 0.5.0 has no such stream.
+            # After an error, the watch pauses and then repeats its query, which waits for a node. A
+            # node of 0.5.0 cannot report changes, and so is polled in that way.
             with suppress(ClientError):
                 return await wait_for_other(self.client.servers, query, answer)
             await self.pause_watch()
         finally:
-            if self._is_closing:  # also if that has cancelled the wait
+            if self._is_closing:  # also if the close has cancelled the wait
                 raise closed()

@@ -46,7 +46,7 @@ class CustomSender(Sender):
         self.uses_sessions_here = not (self.worker and self.worker.directory.has_own_log)
 
     def route(self, calls: Sequence[Call]) -> Node | None:
-        """Find the node as a `Sender` does, unless it could misread this version's commands."""
+        """Find the node as a `Sender` does; raise if its version could misread these commands."""
         node = super().route(calls)
         if (
             self.worker
@@ -64,7 +64,8 @@ class CustomSender(Sender):
 
     async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
         """Ask for sessions in the name of this version, which a strict node may refuse."""
-        # `commit_here`, also that of 0.6.0, needs an envelope without a command in the batch.
+        # `IS_CUSTOM` is an envelope without a command. It makes the primary worker's `commit_here`,
+        # also in 0.6.0, treat the batch as one that manages sessions.
         question = [IS_CUSTOM] if self.worker else []
         outcomes = (await self.send(node, question + [self._session_request] * count))[-count:]
         return [
@@ -76,7 +77,8 @@ class CustomSender(Sender):
     async def commit_here(node: Node, commands: Sequence[bytes]) -> Outcomes:
         """Make one attempt to commit commands or envelopes in this process."""
         core = core_of(node)
-        # An envelope without a command manages the sessions, and the first one needs a roll call.
+        # `propose_envelope` is needed for an envelope without a command, which manages sessions,
+        # and for the first envelope of a log, which needs a roll call.
         if type(commands[0]) is Envelope and not (
             core.manager.sessions.is_used and min(map(len, commands)) > len(IS_CUSTOM)
         ):
