@@ -12,8 +12,8 @@ One process, the primary worker, runs the node of a directory, and the other pro
 Each open connection has one background thread, which runs its router, its queue of commands and
 its election, and also the node while this process is the primary worker.
 
-This package serves any machine, and asks it through `Connectable` and `PrimaryPart`.
-`application/_hosted/connect/` answers for a `Machine`, and runs its local queries.
+This package works for any kind of machine, through the protocols `Connectable` and `PrimaryPart`.
+`application/_hosted/connect/` implements them for a `Machine`, and runs its local queries.
 
 If the directory, its log or its sockets are replaced or deleted, no write into the old files is
 acknowledged. The node restarts on the new files; while there are none, calls raise `DataLossError`.

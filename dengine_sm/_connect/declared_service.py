@@ -1,4 +1,4 @@
-"""What `serve()` returns. The call itself begins to serve, and a `with` block ends that."""
+"""The objects that `serve()` returns. Serving begins at the call, and a `with` block ends it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Serving(Generic[C]):
 
 
 class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
-    """The same for an async connection. Awaiting it waits until the code is deployed."""
+    """One call of `serve()` on an async connection. Awaiting it waits for the deploy."""
 
     def __init__(self, connection: C, opener: Opener) -> None:
         self._connection, self._opener = connection, opener
@@ -52,7 +52,7 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
 
     def _end(self) -> asyncio.Future[None]:
         if self._start is not None and not self._start.cancel() and not self._start.cancelled():
-            self._start.exception()  # or asyncio logs it
+            self._start.exception()  # retrieved, so that asyncio does not log it
         is_interrupted = self._start is not None and self._start.cancelled()
         end = partial(self._opener.end_serving, self, is_interrupted)
         return in_daemon(end, "dengine_sm close")
@@ -65,7 +65,7 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
             await self.__aexit__()
             raise
 
-    # `asyncio.run` and `create_task` take only a coroutine.
+    # The methods below make this object a coroutine, as `asyncio.run` and `create_task` require.
 
     @cached_property
     def _waiting(self) -> Coroutine[Any, Any, None]:
@@ -75,15 +75,17 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
         return self._wait().__await__()
 
     def send(self, value: Any, /) -> Any:
-        """Continue the wait."""
+        """Resume the coroutine that waits for the deploy."""
         return self._waiting.send(value)
 
     def throw(self, *error: Any) -> Any:
-        """Raise an exception in the wait."""
+        """Raise an exception in the coroutine that waits for the deploy."""
         if inspect.getcoroutinestate(self._waiting) == inspect.CORO_CREATED:
-            self._end()  # a task that is cancelled before its first step cannot wait for this
+            # A task that is cancelled before its first step never enters `_wait`, so serving is
+            # ended here, without waiting for the close.
+            self._end()
         return self._waiting.throw(*error)
 
     def close(self) -> None:
-        """Abandon the wait."""
+        """Close the coroutine that waits for the deploy."""
         self._waiting.close()

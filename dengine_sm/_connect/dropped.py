@@ -1,6 +1,7 @@
 """Warns of a connection that the program has dropped without closing it.
 
-It is not closed, because the program may rely on its timers, its tasks or its hosting.
+The connection is not closed, because the program may rely on it to run the node, with its timers
+and tasks.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ from contextlib import suppress
 from dengine_sm._base.log_once import warn_once
 
 _GRACE_S = 0.5
-"""A script whose `main` returns drops its connection too, but then exits, which closes it."""
+"""How long the warning about a dropped connection is delayed.
+
+A script whose `main` returns drops its connection too, but then exits, and needs no warning.
+"""
 _TEXT = (
     "a connection made at %s was dropped while it was open. It keeps its threads and files until "
     "the process exits; call close(), use a with block, or keep the connection and use it again"
@@ -22,11 +26,15 @@ _TEXT = (
 
 
 class _Token:
-    """Belongs to a connection, and to its copies."""
+    """An object that a connection and its copies hold, so it is collected with the last of them."""
 
 
 def warn_when_dropped(stays_open: Callable[[], bool]) -> object:
-    """Log the caller's line, once, if `stays_open` holds after the result was collected."""
+    """Return a token for a connection to hold; a warning is logged if it is dropped while open.
+
+    `stays_open` tells whether the connection is still open. The warning names the program's line
+    that made the connection, and is logged once for each line.
+    """
     token = _Token()
     weakref.finalize(token, _note_drop, stays_open, _callers_line()).atexit = False
     return token
@@ -40,7 +48,10 @@ def _callers_line() -> str:
 
 
 def _note_drop(stays_open: Callable[[], bool], line: str) -> None:
-    """Leave the logging to a thread: the garbage collector may have interrupted any code."""
+    """Warn shortly after a connection was collected, if it is still open.
+
+    A timer thread logs the warning, because the garbage collector may have interrupted any code.
+    """
 
     def warn() -> None:
         is_exiting = not any(one.is_alive() and not one.daemon for one in threading.enumerate())

@@ -21,11 +21,11 @@ class Settings:
     """The checked arguments of `connect`."""
 
     directory: Directory | None
-    """None for servers."""
+    """The directory that the connection uses; None for a connection to servers."""
     service: Directory | None
-    """Takes the place of `directory` during `serve()`; None if this connection cannot serve."""
+    """The `Directory` that the connection uses during `serve()`; None if it cannot serve."""
     new_client: Callable[[Directory | None], Client]
-    """Returns a client of a directory's host, or of the servers."""
+    """Returns a `Client` of a directory's primary worker, or of the servers if it is given None."""
     timeout_s: float
     probe_s: float
     """How long a scrape or a health check waits for the node."""
@@ -33,12 +33,17 @@ class Settings:
     is_readonly: bool
     max_staleness_s: float
     program_context: decimal.Context = attrs.field(factory=decimal.getcontext)
-    """The `decimal` context of the code that has called `connect`, which may still change it."""
+    """The `decimal` context of the code that has called `connect`.
+
+    It is not copied yet, because the program may still change it before the connection opens.
+    """
 
     def service_context(self, directory: Directory) -> decimal.Context:
-        """Return a copy of the `decimal` context for the service that the caller opens now.
+        """Return a copy of the `decimal` context for the node of a connection that opens now.
 
-        Without `serve()`, any call may open it, from any thread and within any `localcontext`.
+        With `serve()`, that is the caller's context. Otherwise it is the context in which `connect`
+        was called, because any call may open the connection, from any thread and within any
+        `localcontext`.
         """
         return (decimal.getcontext() if directory.is_served else self.program_context).copy()
 
@@ -46,23 +51,23 @@ class Settings:
 class Connectable(Protocol):
     """A machine for `connect`: what `__hosted__` of its class returns, or a `CustomMachine`.
 
-    Two of them are equal if they have the same class and options.
+    Two `Connectable` objects are equal if they have the same class and options.
     """
 
     @property
     def needs_serve(self) -> bool:
-        """Whether its connections are clients until they call `serve()`."""
+        """Whether the machine's connections are clients until they call `serve()`."""
 
     def describe(self) -> Description:
-        """Return what the election compares with other processes."""
+        """Describe the machine, for the election to compare with those of other processes."""
 
     def connection(self, settings: Settings, *, is_async: bool) -> object:
-        """Return what `connect` or `connect_async` returns."""
+        """Return the connection that `connect` or `connect_async` gives to its caller."""
 
     def reader(
         self, settings: Settings, directory: Directory, worker: WorkerState | None, may_share: bool
     ) -> Reader | None:
-        """Return what runs queries in the caller's thread; None if the node answers them all."""
+        """Return the reader for local queries; None if the node answers all queries."""
 
     def dispatcher(
         self, settings: Settings, client: Client, worker: WorkerState | None, local: Any

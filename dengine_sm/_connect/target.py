@@ -49,14 +49,20 @@ from dengine_sm.log._retention import covering
 from dengine_sm.plugins import Backend, find, installed_spelling
 
 _REPLAYED_BYTES = 16 << 20
-"""A takeover replays the log since the last snapshot; this amount takes about a second."""
+"""The `min_log_bytes` between snapshots, for a connection without a configuration.
+
+A takeover replays the log since the last snapshot, and this amount takes about a second.
+"""
 
 Where: TypeAlias = str | os.PathLike[str] | Sequence[str] | NodeConfig
 
 _PRIVATE = ".connect"
-"""Nodes ignore names with a dot in their directory."""
+"""The folder of `connect` in a data directory. A node ignores it, because its name has a dot."""
 _RETENTION_FILES = "history", "retention"
-"""Version 0.3.0 reads the first, but also overwrites it at each reconnect, so there is a copy."""
+"""The two files that store the retention.
+
+Version 0.3.0 reads the first, but also overwrites it at each reconnect, so the second is a copy.
+"""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -73,17 +79,21 @@ class Directory:
     history: HistorySection | None = None
     """The retention that the caller has asked for, if any."""
     host: bool | None = None
-    """As for `connect`: True for the service, False for a client, and None to infer that."""
+    """The argument `host=` of `connect`: True for the service, False for a client, None to infer.
+    """
     is_served: bool = attrs.field(default=False, kw_only=True)
     """Whether the service has called `serve()`, so that no deploy waits for a command."""
     clock: Clock = attrs.field(default=SystemClock(), kw_only=True)
-    """The source of the time for its node and for local queries; a test may move it."""
+    """The clock of the directory's node and of local queries; a test may move it."""
     is_temporary: bool = False
     """True for a client on a URL: its temporary node deploys nothing and runs no jobs."""
     read_backup: Location | None = None
     """The continuous backup that a read-only connection reads; `path` then only names it."""
     written: Mapping[str, str] = attrs.field(factory=dict, kw_only=True, eq=False)
-    """The arguments of `connect` that have set a key, by its dotted name; errors name these."""
+    """For each configuration key that an argument of `connect` has set, that argument.
+
+    Error messages then name the argument that the user wrote, instead of the key.
+    """
 
     def with_required_data(self) -> Directory:
         """Apply `create=False` of `connect`."""
@@ -96,32 +106,40 @@ class Directory:
         return attrs.evolve(self, config=config, written={**self.written, **written})
 
     def with_host(self, host: bool | None) -> Directory:
-        """Apply this argument of `connect`."""
+        """Return a copy with `host=` applied; a client on a URL gets a temporary node."""
         if host is not False or not is_cache(config := self.config):
             return attrs.evolve(self, host=host)
-        # The service may run on other computers only, and has no port, so this needs a node too.
+        # The service may run only on other computers, and opens no port, so a client needs a node
+        # of its own.
         node = attrs.evolve(config.node, data_dir=self.path.with_name(f"{self.path.name}-visitor"))
         config = attrs.evolve(config, node=node, log=attrs.evolve(config.log, create=False))
         return attrs.evolve(self, config=config, is_temporary=True)
 
     def for_code(self, digest: str) -> Directory:
-        """Give each code its own temporary node, so that no script runs the commands of another."""
+        """Return a copy whose cache directory is only for the code with the given digest.
+
+        Clients with different code thus get different temporary nodes, so that no script runs the
+        commands of another.
+        """
         mixed = sha256(f"{self.path.name} {digest}".encode()).hexdigest()[:20]
         path = self.path.with_name(f"cache-{mixed}-visitor")
         node = attrs.evolve(self.config.node, data_dir=path)
         return attrs.evolve(self, config=attrs.evolve(self.config, node=node))
 
     def as_service(self) -> Directory:
-        """Return what a connection uses during `serve()`."""
+        """Return the copy of this `Directory` that a connection uses during `serve()`."""
         return attrs.evolve(self, host=True, is_served=True)
 
     def as_client(self) -> Directory:
-        """Return what it uses otherwise; the retention and the port are the service's."""
+        """Return the copy of this `Directory` that a client uses, which has not called `serve()`.
+
+        The copy has no retention and opens no port, because both belong to the service.
+        """
         config = attrs.evolve(self.config, server=attrs.evolve(self.config.server, enabled=False))
         return attrs.evolve(self, config=config, history=None).with_host(False)
 
     def with_backup(self, target: object) -> Directory:
-        """Apply this argument of `connect`, or raise `ConfigError`."""
+        """Return a copy with `backup=` of `connect` applied, or raise `ConfigError`."""
         section = self.config.backup
         if isinstance(target, BackupSection):
             if section != BackupSection():
@@ -136,13 +154,14 @@ class Directory:
         with as_written({"backup.target": "backup"}):
             config = located(config)
         if name := checked_target(config, self.has_own_log):
-            # The working directory may change before this process hosts.
+            # A path is made absolute, because the working directory may change before the node
+            # starts.
             where = config.backup.target if inputs.scheme(name) else name
             config = attrs.evolve(config, backup=attrs.evolve(config.backup, target=where))
         return attrs.evolve(self, config=config)
 
     def with_backend(self, name: object) -> Directory:
-        """Apply this argument of `connect`, or raise `ConfigError` or `PluginError`."""
+        """Return a copy with `backend=` applied, or raise `ConfigError` or `PluginError`."""
         if not isinstance(name, str):
             raise ConfigError(f"backend: expected the name of a backend, observed {name!r:.80}")
         section, name = self.config.state_machine, installed_spelling(Backend, name)
@@ -157,7 +176,7 @@ class Directory:
         return attrs.evolve(self, config=config, is_configured=True)
 
     def with_tasks(self, run_tasks: bool) -> Directory:
-        """Apply this argument of `connect`; False from any source holds."""
+        """Return a copy with `run_tasks=` applied; True does not override a configured False."""
         node = self.config.node
         if run_tasks and not node.run_tasks:
             text = "run_tasks=True has no effect: the configuration or a variable says false"
@@ -167,36 +186,42 @@ class Directory:
 
     @property
     def path(self) -> Path:
-        """The absolute path."""
+        """The absolute path of the data directory."""
         return self.config.node.data_dir
 
     @property
     def has_own_log(self) -> bool:
-        """Whether other processes can read the log in its files."""
+        """Whether the log is `embedded`, so that other processes can read it in the directory."""
         return self.config.log.engine.lower() == "embedded"
 
     @property
     def socket(self) -> Path:
-        """The socket on which the host serves the node over gRPC."""
+        """The socket on which the primary worker serves the node over gRPC."""
         return socket_of(self.path)
 
     @property
     def command_socket(self) -> Path:
-        """The socket for the commands of blocking callers; 0.3.0 has fixed its file name."""
+        """The socket on which other workers send commands and queries to the primary worker.
+
+        Its file name must stay as it was in 0.3.0.
+        """
         return self.path / _PRIVATE / "lanes"
 
     @property
     def feed_socket(self) -> Path:
-        """The socket for read barriers and entries, unless the directory has its own log."""
+        """The socket on which the primary worker gives read barriers and entries to local queries.
+
+        It exists only if the log is not `embedded`.
+        """
         return self.path / _PRIVATE / "feed"
 
     @property
     def peers_socket(self) -> Path:
-        """The socket on which the host tells the other processes which code it runs."""
+        """The socket on which the primary worker tells the other processes which code it runs."""
         return self.path / _PRIVATE / "peers"
 
     def store_history(self, history: HistorySection) -> None:
-        """Store a retention, so that every host follows it."""
+        """Store a retention in the directory, so that every later primary worker follows it too."""
         try:
             with storage_errors(self.path / _PRIVATE, "create"):
                 (self.path / _PRIVATE).mkdir(mode=0o700, exist_ok=True)
@@ -237,7 +262,7 @@ def _retention_in(path: Path) -> HistorySection:
 
 
 def socket_of(data_dir: Path) -> Path:
-    """Return where the process that hosts a directory serves its node."""
+    """Return the path of the socket on which a directory's primary worker serves its node."""
     return data_dir.absolute() / _PRIVATE / "node"
 
 
