@@ -12,8 +12,8 @@ class MachineCall(Call):
     """A call whose CBOR array ends with its idempotency key, or with its session and sequence.
 
     Args:
-        fields: the first items of that array, which begin with the version of the caller's class.
-        suffix: follows the array, and carries the caller's decimal and trace contexts.
+        fields: the first items of the array, which begin with the version of the caller's class.
+        suffix: the bytes after the array, which carry the caller's decimal and trace contexts.
         key: the idempotency key, or empty.
         is_task: whether a task makes the call.
     """
@@ -24,7 +24,7 @@ class MachineCall(Call):
         self._fields, self._suffix = [*fields, key] if key else fields, suffix
         self.has_key, self.is_task = bool(key), is_task
         self.version: int = fields[0]
-        """The version that the next attempt names; see `MachineSender.route`."""
+        """The class version that the next attempt names; `MachineSender.route` may lower it."""
         self.own_version = self.version
         super().__init__(encode(self._fields) + suffix)
 

@@ -1,4 +1,4 @@
-"""The host's end of the command socket, for the commands and queries of a `Machine`."""
+"""The primary worker's end of the command socket, for the commands and queries of a `Machine`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dengine_sm.server._part import required_part
 
 
 class CallServer(CommandServer):
-    """Runs the calls of one connection."""
+    """Runs the commands and queries that another worker sends to a `Machine` on one connection."""
 
     def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
         super().__init__(node, transports)
@@ -50,13 +50,18 @@ class CallServer(CommandServer):
         finally:
             self._query = None
             self._write(*_answer_for(result))
-        # A command would have to wait for the thread to hand the connection back.
+        # A thread takes over only a connection without commands, because a command would have to
+        # wait for that thread to hand the connection back to the event loop.
         if result is not None and not self._has_commands and core_of(self._node).reads.is_current():
             self._thread = QueryThread(self._transport, self._answer_here, self.data_received)
             self._thread.start()
 
     def _answer_here(self, data: bytes) -> bytes | None:
-        """Answer one whole query in this thread, unless it has to wait for the node."""
+        """Return the encoded answer to a request, in the connection's `QueryThread`.
+
+        Return None, which leaves the request to the event loop, if `data` is not one whole query or
+        if the query would have to wait for the node.
+        """
         query, reads, result = data[SIZE.size :], core_of(self._node).reads, None
         if data[: SIZE.size] != SIZE.pack(len(query) | QUERY_BIT) or not reads.is_current():
             return None

@@ -46,7 +46,8 @@ class _Base(BaseConnection, Generic[M]):
         super().__init__(opener, timeout_s, opener.settings.probe_s)
         self._machine = machine
         self._metrics = CallMetrics()
-        """Counts local queries; it is replaced with that of the present dispatcher."""
+        """The metrics of local queries. Once a dispatcher is open, they are its router's metrics.
+        """
 
     if TYPE_CHECKING:  # a `cast` would cost every call
 
@@ -66,7 +67,10 @@ class _Base(BaseConnection, Generic[M]):
         return MachineCall(fields, suffix, key, is_task=CURRENT.get(None) is not None)
 
     def _local_at_once(self) -> LocalReader | None:
-        """Return what runs local queries, or raise `NotLocalError`; None if it is too early."""
+        """Return the reader for local queries without waiting, or raise `NotLocalError`.
+
+        Return None if the election has not looked for a primary worker yet.
+        """
         if self._opener.is_readonly:
             return self._reader()
         dispatcher = self._dispatcher()
@@ -78,7 +82,7 @@ class _Base(BaseConnection, Generic[M]):
         return dispatcher.local
 
     async def _local_later(self, dispatcher: MachineDispatcher) -> LocalReader:
-        """Return it when the election has looked for a host."""
+        """Return the local queries' reader once the election has looked for a primary worker."""
         assert dispatcher.worker is not None and dispatcher.local is not None
         await dispatcher.worker.has_looked.wait()
         self._metrics = dispatcher.router.local_queries.metrics
@@ -102,7 +106,11 @@ class _Base(BaseConnection, Generic[M]):
     def _forwarded_query(
         self, call: Query[M, P, R], args: Any, kwargs: Any, schema_error: Exception | None
     ) -> tuple[Query[M, P, R], tuple[bytes, Decode, Exception | None]]:
-        """Return this class's method, and the arguments of `MachineRouter.query`."""
+        """Encode a query that the node has to answer.
+
+        Return the query's method in this connection's class, and the arguments for
+        `MachineRouter.query`.
+        """
         call = own_method(Query, call, self._machine)
         return call, (call.to_bytes(args, kwargs), partial(self._result, call), schema_error)
 
@@ -113,7 +121,7 @@ class _Base(BaseConnection, Generic[M]):
     def _answered(
         self, by: MachineDispatcher, call: Operation[Any, Any, R], result: ApplyResult
     ) -> R:
-        """Decode a result from the node; later local queries see at least the state behind it."""
+        """Decode a result from the node, and keep later local queries from seeing less."""
         if by.local is not None:
             by.local.invalidate()
         value: R = result_of(call, result, self._machine.versions)
@@ -324,9 +332,14 @@ class _Watch(Generic[R]):
         self._last: ApplyResult | None = None
         self._is_readonly = connection._opener.is_readonly
         self.since_s: float | None = None
-        """Only the first result needs a read barrier; the later ones follow the log."""
+        """The `since_s` for `LocalReader.run`: None for the first result, and then minus infinity.
+
+        Only the first result needs a read barrier, because the later results follow the log.
+        """
         self.schema_error: Exception | None = None
-        """Why this code cannot read the state, if that has left the query to the host."""
+        """Why this code cannot read the state, if the primary worker runs the query for that
+        reason.
+        """
 
     @contextmanager
     def outlasting_outage(self) -> Iterator[None]:
@@ -381,7 +394,10 @@ class _ForwardedWatch:
 
 
 def _commits(local: LocalReader) -> Iterator[Future[None]]:
-    """Yield the next commit before each run of a query, so that none during the run is missed."""
+    """Yield a future of the next commit before each run of a watch's query.
+
+    The future is made before the run, so that the watch misses no commit that happens during it.
+    """
     while not local.is_closed:
         yield local.next_commit()
     raise ClientError("the connection was closed", code="CLOSED")
@@ -395,7 +411,10 @@ def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyRe
 
 
 def _check_newer_code(dispatcher: MachineDispatcher) -> None:
-    """Raise now if this code cannot read the state, rather than at its first command."""
+    """If this process has newer code than the primary worker, check that it can read the state.
+
+    `open` thus raises a schema error at once, rather than at the first command.
+    """
     if dispatcher.local is not None and dispatcher.worker and dispatcher.worker.own.has_newer_code:
         try:
             dispatcher.local.run(lambda state: state.query(id, math.inf))

@@ -1,4 +1,4 @@
-"""Takes the queries of a `Machine` that the node has to answer from their blocking callers."""
+"""Takes a blocking caller's query of a `Machine` to the node, if the query cannot run locally."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dengine_sm.errors import ProposalOutcomeUnknown
 
 
 class MachineDispatcher(Dispatcher):
-    """Sends blocking queries past the background thread where it can."""
+    """The `Dispatcher` of a `Machine`; blocking queries skip the background thread if they can."""
 
     router: MachineRouter
     local: LocalReader | None
@@ -23,13 +23,15 @@ class MachineDispatcher(Dispatcher):
     def __init__(self, router: MachineRouter, local: LocalReader | None) -> None:
         self._is_closing = False
         self._blocked: set[Call] = set()
-        """The commands of blocking callers. A close lets them go on waiting for a node briefly."""
+        """The commands that blocking callers wait for. A close gives them a short time to finish.
+        """
         self._takes_queries: tuple[CodeFingerprint | None, bool] = None, False
-        """The host that got the last query, and whether queries to it use the command socket."""
+        """The primary worker at the last query, and whether it takes queries on the command socket.
+        """
         super().__init__(router, local)
 
     def execute(self, call: Call) -> ApplyResult:
-        """Commit a command as a `Dispatcher` does."""
+        """Commit a command at most once, and list it meanwhile so that a close waits for it."""
         try:
             self._blocked.add(call)
             return super().execute(call)
@@ -37,7 +39,7 @@ class MachineDispatcher(Dispatcher):
             self._blocked.discard(call)
 
     def query(self, query: bytes, decode: Decode, schema_error: Exception | None) -> ApplyResult:
-        """Do what `MachineRouter.query` does, for a caller that blocks."""
+        """Have the node run a query, and block until it has a result; see `MachineRouter.query`."""
         router, began_s = self.router, time.monotonic()
         if schema_error is None and (result := self._try_query(query)) is not None:
             return result
@@ -47,9 +49,13 @@ class MachineDispatcher(Dispatcher):
         return self.run(work, router.timeout_s, False, began_s)
 
     def _try_query(self, query: bytes) -> ApplyResult | None:
-        """Ask a host with the same code over the command socket; None leaves it to the router."""
+        """Send a query over the command socket, if the primary worker has the same code.
+
+        Return None if the router has to send the query instead.
+        """
         worker = self.worker
-        # The router sends the first query, because it tells the election that there are any.
+        # The router sends the first query, because it tells the election that this process forwards
+        # queries.
         if worker is None or not worker.forwards_queries or self._is_closing:
             return None
         own, (known, takes_queries) = worker.own, self._takes_queries
@@ -61,7 +67,8 @@ class MachineDispatcher(Dispatcher):
         try:
             result = socket.send(query, is_query=True)
         except ProposalOutcomeUnknown as exc:
-            if not isinstance(exc.__cause__, TimeoutError):  # it has stopped, or is of 0.4.0
+            # Without a timeout, the primary worker has hung up: it has stopped, or is of 0.4.0.
+            if not isinstance(exc.__cause__, TimeoutError):
                 self._takes_queries = primary, False
             return None
         finally:

@@ -1,12 +1,16 @@
-"""The hosting process's side of local queries, on a log that other processes cannot read in files.
+"""The feed socket, on which the primary worker supplies the local queries of other workers.
 
-A request is a CBOR array of a `Request` and a number; `host_link.py` has the caller's side. The
-framing is that of the command socket, but the socket is another one: a hosting process of 0.3.0
-would append an unknown request to the log.
+The feed has read barriers, entries and rows. It exists only for a log that is not `embedded`, which
+other processes cannot read in files.
 
-Nothing is written to disk, so a cache may be deleted, and a purge has no further file to erase.
+A request is a CBOR array of a `Request` and a number; `primary_link.py` has the caller's side. The
+framing is that of the command socket, but the socket is a separate one, because a primary worker of
+0.3.0 would append an unknown request on the command socket to the log.
 
-The last 16 MiB of entries stay in memory; a replica that lags by more is loaded again.
+The feed writes nothing to disk, so the cache directory may be deleted, and a purge has no further
+file to erase.
+
+The last 16 MiB of entries stay in memory; a read cache that lags by more is loaded again.
 """
 
 from __future__ import annotations
@@ -34,35 +38,39 @@ from dengine_sm.node._outage import CutOffError
 WAIT_S = 1.0
 _KEPT_BYTES = 16 << 20
 _ENTRY_BYTES = 500
-"""About what an entry takes in memory beside its data."""
+"""The approximate memory that a log entry takes in addition to its payload."""
 _PART_BYTES = 1 << 20
 
 
 class Request(IntEnum):
-    """The kinds of request. Each answer has the index and the base of the state, and a value."""
+    """The kinds of request on the feed socket.
+
+    Each answer has the log index of the node's state, the id of its last effect, and a value.
+    """
 
     BARRIER = 0
-    """Waits until the node has applied all that was acknowledged before."""
+    """Waits until the node has applied every command that was acknowledged before the request."""
     POSITION = 1
-    """Answers at once."""
+    """Asks only how far the node's state is, without waiting."""
     CHANGE = 2
-    """Waits up to `WAIT_S` until the state is no longer at an index."""
+    """Waits up to `WAIT_S` until the node's state is no longer at the given log index."""
     ENTRIES = 3
-    """Returns the entries after an index, or None if they are no longer kept."""
+    """Returns the entries after the given log index, or None if they are no longer kept."""
     ROWS = 4
-    """Copies the state, and returns its number of parts; None if it exceeds a size."""
+    """Copies the state's rows in parts, and returns how many; None if they exceed the given size.
+    """
     PART = 5
-    """Returns the next part of that copy."""
+    """Returns the next part of the copy that `ROWS` has made on the same connection."""
 
 
 class RecentEntries:
-    """The entries that a node has applied last."""
+    """The entries that a node has applied last, kept in memory for the other workers' queries."""
 
     def __init__(self) -> None:
         self.blocks, self._size_bytes = deque[EntryBlock](), 0
 
     def keep(self, log: CommitLog, block: EntryBlock) -> None:
-        """Add a chunk, and drop the oldest ones."""
+        """Add an applied chunk, and drop the oldest chunks if they are too many or were purged."""
         blocks = self.blocks
         if blocks and blocks[-1].last_id.index + 1 != block.first_index:  # the state is rebuilt
             blocks.clear()
@@ -76,7 +84,7 @@ class RecentEntries:
 
 
 class FeedServer(CommandServer):
-    """The host's end of one reader's connection."""
+    """The primary worker's end of one connection to the feed socket."""
 
     def __init__(
         self, node: Node, transports: set[asyncio.Transport], recent: RecentEntries
@@ -105,7 +113,7 @@ class FeedServer(CommandServer):
         self._write(Answer.UNKNOWN, (str(error) or "the node has stopped").encode(errors="replace"))
 
     def _begin(self, kind: int, number: float) -> object:
-        """Return the value of an answer, or a future of it."""
+        """Begin to run a request; return the value for its answer, or a future of that value."""
         match Request(kind):
             case Request.BARRIER:
                 if outage := self._core.outage:
@@ -143,8 +151,8 @@ class FeedServer(CommandServer):
         return [(one.first_index, one.term, one.times, one.payloads) for one in blocks]
 
     async def _copy(self, max_bytes: float) -> int | None:
-        # All at once: a view that stayed pinned for a suspended caller would keep the node from
-        # stopping.
+        # All rows are copied at once, because a view that stayed open for a suspended caller would
+        # keep the node from stopping.
         copied = await self._core.reads.run(
             ReadConsistency.EVENTUAL, lambda can: _parts_of(can.machine, max_bytes), is_query=True
         )
@@ -157,9 +165,9 @@ def _size_of(block: EntryBlock) -> int:
 
 
 def _parts_of(machine: Any, max_bytes: float) -> list[bytes] | None:
-    """Return the rows of an application as encoded maps; None if they exceed a size.
+    """Return the rows of an application as encoded maps; None if they exceed `max_bytes`.
 
-    A replica with a limit gets no idempotency keys.
+    If `max_bytes` is finite, the rows of idempotency keys are left out.
     """
     keys = None if max_bytes == math.inf else KeyRows()
     parts, rows, size_bytes = list[bytes](), dict[bytes, bytes](), 0

@@ -1,4 +1,4 @@
-"""The state that a host keeps, with the log's entries that it has not applied yet on top."""
+"""The primary worker's state, with the log entries that it has not applied yet laid over it."""
 
 from __future__ import annotations
 
@@ -22,11 +22,14 @@ from dengine_sm.storage._store import engine_errors
 from dengine_sm.storage.engine import View
 
 _MOST_ENTRIES = 256
-"""A state that is further behind the log is no longer the one that a host writes."""
+"""A state that lags the log by more entries than this counts as no longer in use by the node."""
 
 
 class LogTail(Protocol):
-    """Follows a log; `Tail` does so in files, and describes the methods."""
+    """Reads the new entries of a log as it grows.
+
+    `Tail` implements this for the files of the embedded log, and documents the methods.
+    """
 
     index: int
 
@@ -36,14 +39,17 @@ class LogTail(Protocol):
 
 
 class TailedState(ReadableState):
-    """Shows the log as far as its tail reads, so no reader sees less than an earlier one did.
+    """The node's stored rows, with the changes of the log's later entries laid over them.
+
+    The node may not have applied those entries yet. Without them, a query could see less than an
+    earlier query in another process has seen.
 
     Args:
         machine: the class of this process.
-        path: of the data directory.
-        base: pins the host's rows.
-        is_current: tells whether the host still uses these.
-        tail_after: returns a tail that begins after an entry.
+        path: the data directory.
+        base: returns a view of the rows that the primary worker's node has stored.
+        is_current: tells whether the node still uses these rows.
+        tail_after: returns a `LogTail` that begins after the given entry.
     """
 
     def __init__(
@@ -62,14 +68,18 @@ class TailedState(ReadableState):
         self._tail: LogTail | None = None
         self._ahead: list[EntryBlock] = []
         self._patch: tuple[int, int, Changes] = (0, 0, {})
-        """Two log indexes, and the row changes between them."""
+        """The last result of `_changes`: two log indexes, and the row changes between them."""
 
     def errors(self, action: str) -> AbstractContextManager[None]:
-        """Return what translates the engine's exceptions."""
+        """Return a context manager that turns the engine's exceptions into storage errors."""
         return engine_errors(self._path, action)
 
     def view(self) -> View:
-        """Pin the host's rows, and only then read how far the log reaches."""
+        """Return a view of the state at the end of the log.
+
+        The node's rows are pinned before the log's end is read. In the other order, the node could
+        apply further entries in between, and its rows would be ahead of the log that was read.
+        """
         view = None
         try:
             with self._lock:
@@ -89,14 +99,16 @@ class TailedState(ReadableState):
                 raise
 
     def _follow(self, progress: effects.Progress) -> LogTail:
-        # Taken, so that no tail is used again after an interrupt.
+        # The tail is put back only at the end, so that a half-read tail is not reused after an
+        # interrupt.
         tail, self._tail = self._tail, None
         if tail is None:
             if not progress.base:
                 raise NotRunningError("the node has not begun its state yet")
             tail = self._tail_after(progress.last_applied)
             self._ahead = []
-        # A rehearsal checks only the rows that it is told of again.
+        # The dry run of a deploy needs every entry, because it checks again only those rows that it
+        # is told have changed.
         rehearsal = self.rehearsal
         for block in tail.read(0 if rehearsal else progress.index):
             if rehearsal:

@@ -1,4 +1,7 @@
-"""Compares the rows of all waiting watches with one view, and wakes only those that may change."""
+"""After a commit, wakes only those waiting watches whose queries have read a changed row.
+
+One thread checks the rows of all watches against one view of the state.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,12 @@ if TYPE_CHECKING:
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
 
 _MOST_ROWS = 1000
-"""A watch that has read more compares its rows itself, so that it delays no other."""
+"""A watch that has read more rows than this checks them itself, so that it delays no other watch.
+"""
 
 
 class IdleWatches:
-    """The waiting watches of one connection. It has a thread while there are any."""
+    """The watches of one connection that wait for a change; a thread runs while there are any."""
 
     def __init__(self) -> None:
         self._lock, self._has_news = threading.RLock(), threading.Event()
@@ -33,9 +37,9 @@ class IdleWatches:
         """Return a future that is done when a query should run again; cancel it to stop waiting.
 
         Args:
-            local: has run the query.
-            read: what the query has read.
-            commit: what `next_commit` returned before that.
+            local: the reader that has run the query.
+            read: the rows that the query has read.
+            commit: the future that `next_commit` returned before the query ran.
         """
         if not 0 < len(read) <= _MOST_ROWS:
             return commit
@@ -71,7 +75,7 @@ class IdleWatches:
     def _keep_unchanged(
         self, local: LocalReader, due: dict[Future[None], ReadSet]
     ) -> dict[Future[None], tuple[ReadSet, Future[None]]]:
-        """Return the watches that wait for another commit."""
+        """Return those watches of `due` whose rows are unchanged, each with the next commit."""
 
         def unchanged(state: ReadableState) -> list[Future[None]]:
             with closing(state.view()) as view, state.errors("read"):

@@ -1,4 +1,4 @@
-"""Recognizes the rows of idempotency keys. No query reads them, so a replica can omit them."""
+"""Recognizes the rows of idempotency keys. No query reads them, so a read cache can omit them."""
 
 from __future__ import annotations
 
@@ -8,24 +8,28 @@ from collections.abc import Mapping
 from dengine_sm.application._containers import layout
 
 _PREFIX_AT = 24
-"""A container's header has three numbers, and then the prefix of its rows."""
+"""The offset of the prefix of a container's rows in its header, which begins with three numbers."""
 
 
 class KeyRows:
-    """Follows the keys' container through the rows of one state, in key order or by chunks."""
+    """Recognizes the rows that hold the idempotency keys of one state.
+
+    It learns their prefix from the header row of their container, so it has to see the rows in key
+    order, or one whole write at a time.
+    """
 
     def __init__(self) -> None:
         self._prefix = b""
 
     def has(self, key: bytes, row: bytes | None) -> bool:
-        """Tell whether a row is the container's header, or an item under the last header."""
+        """Tell whether a row holds an idempotency key, or is the header of their container."""
         if key == layout.IDEMPOTENCY_KEYS:
             self._prefix = (row or b"")[_PREFIX_AT:]
             return True
         return bool(self._prefix) and key.startswith(self._prefix)
 
     def values_beside(self, keys: list[bytes], values: list[bytes]) -> list[bytes]:
-        """Return the values of the other rows in a block, which is in key order."""
+        """Return the values of a block of rows in key order, without the idempotency keys."""
         at = bisect_left(keys, header := layout.IDEMPOTENCY_KEYS)
         if keys[at : at + 1] == [header]:
             self.has(header, values[at])
@@ -36,8 +40,8 @@ class KeyRows:
         return values[:first] + values[end:]
 
     def omitted_from(self, rows: Mapping[bytes, bytes | None]) -> Mapping[bytes, bytes | None]:
-        """Return the other rows of a write."""
-        if (header := layout.IDEMPOTENCY_KEYS) in rows:  # it may follow its items
+        """Return the rows of one write without the rows of idempotency keys."""
+        if (header := layout.IDEMPOTENCY_KEYS) in rows:  # the header may come after its items
             self.has(header, rows[header])
         elif not self._prefix:
             return rows

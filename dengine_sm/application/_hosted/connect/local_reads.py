@@ -1,19 +1,20 @@
 """Runs queries in the caller's thread and with its code, on the nearest form of the state.
 
-    the host                          its own engine, and the log after it
-    an engine with shared readers     the host's files, and the log after them
-    `file`, up to a size              a replica in memory
+    in the primary worker                  its node's engine, and the log's later entries
+    on an engine with shared readers       the primary worker's files, and the log's later entries
+    on the backend `file`, up to a size    a read cache in memory
 
-The log is read in its files if it is `embedded`. Any other log comes from the host, after a read
-barrier; a read-only connection reads the servers of a shared log itself.
+The log is read in its files if it is `embedded`. Any other log comes from the primary worker, after
+a read barrier; a read-only connection reads the servers of a shared log itself.
 
-Otherwise, and whenever a local read fails, the host answers; a read-only connection loads a replica
-of any size instead. Only the host repairs the state.
+In all other cases, and whenever a local read fails, the primary worker answers the query; a
+read-only connection loads a read cache of any size instead. Only the primary worker repairs the
+state.
 
 Each query pins a view of the state, and applies the log's later effects on top, up to the end that
-is synced. A worker's replica omits the idempotency keys, so they do not count toward its size.
-`machine.replica_warnings` in the status repeats the warning of each worker whose replica is nearly
-full or outgrown.
+is synced. A worker's read cache omits the idempotency keys, so they do not count toward its size.
+`machine.replica_warnings` in the status repeats the warning of each worker whose read cache is
+nearly full or outgrown.
 """
 
 from __future__ import annotations
@@ -71,13 +72,16 @@ T = TypeVar("T")
 
 READ_CACHE_BYTES = 64 << 20
 _WARNED_SHARE, _CLEARED_SHARE = 0.75, 0.7
-"""These differ, so that a state whose size wavers does not warn again and again."""
+"""How full the read cache is when its warning begins, and when that warning ends.
+
+The two differ, so that a state whose size wavers does not warn again and again.
+"""
 _REMEDY = (
     "To keep queries local, move the state to disk: install dengine-sm-sqlite, and pass "
     'backend="sqlite" to connect in every worker'
 )
 _ATTEMPTS = 3
-"""The host, or the state that it uses, may change during a query."""
+"""How often a local query is tried, because the primary worker or its state may be replaced."""
 _RETRY_S = 1.0
 _POLL_S = 0.005
 _UNREADABLE = (NotRunningError, PurgedError, SnapshotError, StorageError)
@@ -86,15 +90,16 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class LocalReader:
-    """Runs the queries of one connection; any thread may use it.
+    """Runs the queries of one connection in the calling process; any thread may use it.
 
     Args:
-        machine: the class.
-        directory: without `worker`, it may be a backup.
-        worker: None for a read-only connection.
-        is_forced: keep a replica of any size where there is no other way.
+        machine: this process's class.
+        directory: the data directory. For a read-only connection, it may be a backup.
+        worker: this process's state in the election; None for a read-only connection.
+        is_forced: whether to keep a read cache of any size, if queries cannot run locally
+            otherwise.
         may_share: False if this process cannot open the storage.
-        timeout_s: for a read barrier.
+        timeout_s: how long to wait for a read barrier.
         max_staleness_s: how long before a query its read barrier may have begun.
     """
 
@@ -121,10 +126,14 @@ class LocalReader:
         self._barriers = self._link or self._follower
         self._lock = threading.RLock()
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
-        """The node's application or the shared reader in use, and what returns the state."""
+        """Where queries get the state: its owner, and a function that returns the present state.
+
+        The owner is the application of this process's node, or `SharedRows`, or None for a read
+        cache.
+        """
         self.shared: SharedRows | None = None
         self.state: ReadableState | None = None
-        """That of the last query."""
+        """The state on which the last query has run, or None after `release`."""
         self._has_shared = False
         self.running: dict[object, None] = {}
         """The ids of the threads that run a query, and a token for each async query."""
@@ -137,7 +146,10 @@ class LocalReader:
 
     @property
     def has_outgrown(self) -> bool:
-        """Whether the host answers all queries, for as long as this process does not host."""
+        """Whether the state has outgrown the read cache, so the primary worker runs all queries.
+
+        This is False while this process is itself the primary worker.
+        """
         return self._retry_s == math.inf and not (self._worker and self._worker.node)
 
     def run(self, query: Callable[[ReadableState], T], since_s: float | None = None) -> T:
@@ -145,10 +157,12 @@ class LocalReader:
 
         Args:
             query: the function.
-            since_s: a read barrier counts if it began later; by default, now less the staleness.
+            since_s: the query needs a read barrier that began after this time; by default,
+                `max_staleness_s` before now.
 
         Raises:
-            NotLocalError: the host has to answer. A read-only connection never raises this.
+            NotLocalError: the primary worker has to answer. A read-only connection never raises
+                this.
         """
         # The context is copied, so that a signal handler's exception leaves no variable set.
         return copy_context().run(self._run, since_s, time.monotonic(), query)
@@ -167,7 +181,9 @@ class LocalReader:
                         raise NotLocalError
                     if (barriers := self._barriers) is not None:
                         if not own and time.monotonic() < self._retry_s:
-                            raise NotLocalError  # before the barrier, which the host would repeat
+                            # This is raised before the read barrier, because the primary worker
+                            # makes its own for a forwarded query.
+                            raise NotLocalError
                         barriers.refresh(since_s, began_s)
                         # The barrier may have waited until this process took over.
                         own = own or (worker and worker.node and machine_of(worker.node))
@@ -195,7 +211,10 @@ class LocalReader:
         timeout_s: float | None = None,
         since_s: float | None = None,
     ) -> T:
-        """Do the same in a thread, with the caller's context: a slow query blocks no loop."""
+        """Call a function with the present state, as `run` does, but in a worker thread.
+
+        A slow query thus blocks no event loop. The function sees the caller's context variables.
+        """
         # The time is taken here, so that the queries that wait for a thread share a barrier.
         run = partial(self._run, since_s, time.monotonic())
         self.running[token := object()] = None
@@ -209,7 +228,10 @@ class LocalReader:
             del self.running[token]
 
     def _recover(self, error: Exception, source: object, attempts: int) -> None:
-        """Return if another attempt may succeed; otherwise raise the error, or `NotLocalError`."""
+        """Handle the error of a local query, and return if another local attempt may succeed.
+
+        Otherwise raise the error, or `NotLocalError` if the primary worker should answer instead.
+        """
         if isinstance(error, SchemaError | ConversionFailed):
             raise NotLocalError(error)
         if not isinstance(error, (*_UNREADABLE, ConfigError, PluginError, TooLargeError)):
@@ -218,7 +240,7 @@ class LocalReader:
             is_final = isinstance(error, TooLargeError)
             if self._source is source:
                 self.release()
-            elif is_final:  # another thread has given this replica up, or this process hosts now
+            elif is_final:  # another thread has dropped the read cache, or the node runs here now
                 raise NotLocalError
             if attempts and isinstance(error, _UNREADABLE):
                 return
@@ -230,7 +252,11 @@ class LocalReader:
         raise NotLocalError
 
     def _recover_readonly(self, error: Exception, source: object, attempts: int) -> None:
-        """Open the files again, or leave them for a replica; raise an error that is not theirs."""
+        """Prepare another attempt after a read-only connection has failed to read the state.
+
+        The next attempt opens the state's files again, or loads a read cache. An error that does
+        not come from the files is raised.
+        """
         if not isinstance(error, _UNREADABLE):
             raise error
         with self._lock:
@@ -250,7 +276,7 @@ class LocalReader:
             if not own and time.monotonic() < self._retry_s:
                 raise NotLocalError
             self.release()
-            self._retry_s = 0.0  # if this process hosts, it tries a replica again afterwards
+            self._retry_s = 0.0  # after running the node, this process tries a read cache again
             self._end_warning()
             current = self._choose(own)
             self.invalidate()  # a new source must not show less than the previous one has
@@ -270,7 +296,7 @@ class LocalReader:
         if self._worker is None:
             return self._choose_readonly()
         if not (backend := stored_by(path)):
-            raise NotLocalError  # the first host is starting
+            raise NotLocalError  # the directory's first node is still starting
         if ON in backend and self._may_share:
             config = self._directory.config if self._directory.is_configured else None
             self._has_shared = True
@@ -295,13 +321,13 @@ class LocalReader:
         return ReadCache(self._machine, self._directory.path).current
 
     def _current_of(self, cache: ReadCache) -> ReadableState:
-        """Return the state of a replica with a limit, and warn if it comes close to that."""
+        """Return the state in a read cache, and warn if it is close to the cache's size limit."""
         state = cache.current()
         share = cache.size_bytes / READ_CACHE_BYTES
         if share < _CLEARED_SHARE if self._is_warned else share >= _WARNED_SHARE:
             with self._lock:
                 if self._source is None or self._retry_s == math.inf:
-                    return state  # another thread has given the replica up
+                    return state  # another thread has dropped the read cache
                 if share < _CLEARED_SHARE:
                     self._end_warning()
                 elif not self._is_warned:
@@ -309,7 +335,7 @@ class LocalReader:
         return state
 
     def _warn(self, extent: str, effect: str) -> None:
-        """Warn in the log and in the node's status; the lock is held."""
+        """Warn of the read cache's size in the log and the status; the caller holds the lock."""
         text = (
             f"the state {extent} the {READ_CACHE_BYTES / (1 << 20):.3g} MiB of this worker's read "
             f"cache (replica). {effect} in the primary worker: more slowly, and without the "
@@ -330,12 +356,15 @@ class LocalReader:
         return Tail(self._directory.path / "log", last, has_node=True)
 
     def invalidate(self) -> None:
-        """Note that the host has answered a call, so later queries must see at least as much."""
+        """Note that the node has answered a call, so later queries must see at least that state."""
         if self._link is not None:
             self._link.invalidate()
 
     def _release_when_replaced(self, shared: SharedRows) -> None:
-        """Close a state that a purge has deleted, even if no query comes: its files have data."""
+        """In a thread, close the shared rows once the node has replaced them, as in a purge.
+
+        This cannot wait for the next query, because the open files still hold the purged data.
+        """
         while not shared.closed.wait(_RETRY_S):
             if not shared.is_current():
                 with self._lock:
@@ -355,7 +384,7 @@ class LocalReader:
                 shared.close()
 
     def stop_waiting(self) -> None:
-        """Make the queries fail that need the primary worker; this does not block."""
+        """Make the queries that wait for the primary worker fail; this does not block."""
         if self._link is not None:
             self._link.give_up()
 
@@ -370,7 +399,10 @@ class LocalReader:
             self._end_warning()
 
     def next_commit(self) -> Future[None]:
-        """Return a future that is done soon after the next commit or the close, or earlier."""
+        """Return a future that is done soon after the next commit, or when the reader closes.
+
+        The future may also be done without a commit, at the latest after about a second.
+        """
         with self._lock:
             if self._commit is None or self._commit.done():
                 commit: Future[None] = Future()
@@ -385,7 +417,7 @@ class LocalReader:
             return self._commit
 
     def _waiter(self) -> Callable[[], None]:
-        """Return a function that waits for a commit after this call, for about a second."""
+        """Return a function that waits for a commit after this call, but at most about a second."""
         if self._barriers is not None:
             return self._barriers.wait_for_change
         read = self._synced_reader()

@@ -1,4 +1,4 @@
-"""The replica of a read-only connection to a shared log. It only reads, and joins no cluster.
+"""The read cache of a read-only connection to a shared log. It only reads, and joins no cluster.
 
 It appends no entry, creates no log, and holds up no deploy or purge. If the entries that it needs
 were purged, it loads the newest snapshot. If the log is replaced, or restored to before what it has
@@ -46,13 +46,13 @@ class LogFollower:
     """Applies a shared log to a state in memory, in a background thread; any thread may use it.
 
     It outlasts an outage of the servers, so that watches continue. After any other failure, the
-    next barrier connects and loads the state again. That raises `DataLossError` for as long as
-    the log is another one, or is missing records that were applied.
+    next read barrier connects and loads the state again. That barrier raises `DataLossError` for as
+    long as the log has been replaced by another, or is missing records that were applied.
 
     Args:
-        machine: the class.
-        config: names the log.
-        timeout_s: for reaching the log's servers; loading the state may take longer.
+        machine: this process's class.
+        config: the configuration that names the log.
+        timeout_s: how long to wait for the log's servers; loading the state may take longer.
     """
 
     def __init__(self, machine: type[Machine], config: NodeConfig, timeout_s: float) -> None:
@@ -61,12 +61,15 @@ class LogFollower:
         self._following: asyncio.Task[None] | None = None
         self._progress = asyncio.Event()
         self._store: LogStore | None = None
-        """The store, while it is open and `_application` has a state of it."""
+        """The log's store, while it is open and a state is loaded from it; otherwise None."""
         self._application: Application | None = None
         self._place = self._watched = Place()
         """The last record that was applied, and the last one that the watches were woken for."""
         self._identity, self._furthest = "", Place()
-        """The log that queries have seen, and how far; a node keeps these in its directory."""
+        """The identity of the log that queries have seen, and the furthest record that they saw.
+
+        They reveal a replaced or restored log. A node keeps the same facts in its directory.
+        """
         self._thread = LoopThread("the connection was closed")
         self._thread.start()
 
@@ -75,19 +78,22 @@ class LogFollower:
         self._thread.stop(asyncio.sleep(0) if self._following is None else _ended(self._following))
 
     def current(self) -> ReadableState:
-        """Return the state; `refresh` has returned before."""
+        """Return the state in memory. The caller must have called `refresh`, which loads it."""
         assert self._application is not None
         return self._application.state
 
     def refresh(self, since_s: float, began_s: float) -> None:
-        """Apply what was committed before a barrier; see `PrimaryLink.refresh`."""
+        """Catch up with the end of the log, unless a read barrier has done so since `since_s`.
+
+        `began_s` is when the query began; the timeout counts from that time.
+        """
         if self._barrier_s <= since_s:
             with self._lock:
                 if self._barrier_s <= since_s:
                     self._thread.run(self._barrier(began_s))
 
     def wait_for_change(self) -> None:
-        """Return soon after a record that follows the previous call, or earlier."""
+        """Wait until a record has been applied since the previous call, but at most a second."""
         with suppress(ClientError):
             self._thread.run(self._change())
 
@@ -137,7 +143,7 @@ class LogFollower:
 
     def _end(self, following: asyncio.Task[None]) -> None:
         if not following.cancelled():
-            following.exception()  # or asyncio logs it, if no query waits
+            following.exception()  # retrieved, or asyncio would log it if no query waits
         self._barrier_s = -math.inf
         self._notify()
 
@@ -193,7 +199,7 @@ class LogFollower:
     async def _check_header(
         self, store: LogStore, retry: RetryPolicy, published: list[Published]
     ) -> None:
-        """Refuse another application's log, and one that a seed may be about to fill."""
+        """Refuse the log of another application, and an empty log that a seed is about to fill."""
 
         def read(after: Place) -> Awaitable[Sequence[Record]]:
             return retry.call("read the log", partial(store.read, after))
@@ -212,7 +218,7 @@ class LogFollower:
     async def _load(
         self, manifest: SnapshotManifest, published: list[Published]
     ) -> tuple[Application, Position]:
-        """Return the state of the newest snapshot, or the empty one."""
+        """Return the state of the newest published snapshot and its position, or an empty state."""
         path = self._config.node.data_dir
         if not published:
             return replayed(self._machine, path), Position()
@@ -224,7 +230,7 @@ class LogFollower:
             return await in_thread(replayed, self._machine, path, snapshot), published[0].position
 
     async def _apply(self, store: LogStore, to: Application, start: Position, term: int) -> None:
-        """Let queries use a state, and apply the records after it until that fails."""
+        """Let queries use a loaded state, and apply later log records to it until an error."""
         decoder = RecordDecoder(start, start.index + 1, term, "", LogClock(SystemClock()), {})
         self._store, self._application, self._place = store, to, Place(start.sequence)
         self._notify()

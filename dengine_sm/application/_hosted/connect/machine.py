@@ -39,11 +39,11 @@ class TypedMachine:
 
     @property
     def needs_serve(self) -> bool:
-        """Whether its connections are clients until they call `serve()`."""
+        """Whether the class's connections are clients until they call `serve()`."""
         return self.cls.__needs_serve__
 
     def describe(self) -> Description:
-        """Return what the election compares with other processes."""
+        """Describe the class, so that the election can compare it with those of other processes."""
         cls = self.cls
         return Description(
             cls=cls,
@@ -69,7 +69,7 @@ class TypedMachine:
     def reader(
         self, settings: Settings, directory: Directory, worker: WorkerState | None, may_share: bool
     ) -> LocalReader | None:
-        """Return what runs queries in the caller's thread; None if the node answers them all."""
+        """Return the reader for local queries; None if the node answers all queries."""
         from dengine_sm.application._hosted.connect.local_reads import LocalReader
 
         if settings.local_queries is False:

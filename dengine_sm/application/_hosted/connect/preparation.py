@@ -1,11 +1,12 @@
 """Checks this process's deploy before it takes the node over, while the earlier code still serves.
 
 The process reads the state as a local query does, and builds its new indexes on that copy. Its node
-then starts from this work, so the other processes' commands wait only for what has changed since.
-A lock lets one process of a directory do that at a time.
+then starts from this work, so the other processes' commands wait only for the check of what has
+changed since. A file lock lets only one process of a directory check its deploy at a time.
 
 On `file`, the copy is a second state in memory, which the node then keeps. On `sqlite` and `lmdb`,
-it is the node's files. A process that cannot read the state takes the node over first.
+the process reads the node's files instead. A process that cannot read the state takes the node over
+first, and checks its deploy afterwards.
 """
 
 from __future__ import annotations
@@ -43,17 +44,19 @@ from dengine_sm.node._state.data_directory import stored_by
 
 _FOLLOW_S, _SILENT_S = 0.1, 5.0
 _ANSWER_S = 60.0
-"""For an answer of the host, which may be a copy of all rows."""
+"""How long the check waits for an answer of the primary worker, which may be a copy of all rows."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
 
 class Preparation:
-    """The `DeployCheck` of one takeover. It holds the lock from `begin` until `end`.
+    """Checks this process's deploy before one takeover; it implements `DeployCheck`.
+
+    From `begin` until `end`, it holds a file lock that keeps other processes from checking too.
 
     Args:
         machine: the class of this process.
-        worker: of this process.
+        worker: this process's state in the election.
         local: the connection's reader, if it has one.
     """
 
@@ -64,22 +67,27 @@ class Preparation:
         self._path = worker.directory.socket.parent / "preparing"
         self._lock: io.FileIO | None = None
         self._reader: LocalReader | None = None
-        """Unless it is the connection's."""
+        """The reader that the check has opened for itself; None if it uses the connection's reader.
+        """
         self._task: asyncio.Task[None] | None = None
         self._head_start: HeadStart | None = None
         self._progress = CheckProgress()
         self._has_ended = self._is_scanning = False
         self._refusal: Exception | None = None
-        """Why the code cannot be deployed."""
+        """The error that says why the code cannot be deployed, if the check has found one."""
         self.is_done = False
 
     @property
     def has_plugin_open(self) -> bool:
-        """Whether its own reader may have files of a storage library open."""
+        """Whether the check's own reader may have files of a storage library open."""
         return self._reader is not None and self._reader.has_plugin_open
 
     def _take_turn(self) -> bool:
-        """Take the lock; False if another process has it, and shows that it is not suspended."""
+        """Take the lock that lets one process check its deploy; return False to wait for another.
+
+        The lock's holder keeps touching the file. If it has stopped doing so, it may be suspended,
+        and this process goes ahead without the lock.
+        """
         if self._lock is None:
             with suppress(OSError):
                 file = uninherited_file(self._path, "a")
@@ -99,17 +107,24 @@ class Preparation:
                 os.utime(self._lock.fileno())
 
     def is_worth_waiting_for(self) -> bool:
-        """Tell whether a check goes on, here or in another process, although there is no host."""
+        """Tell whether the node's start should wait for a deploy's check, in any process.
+
+        The election asks this when there is no primary worker.
+        """
         if self._task is None:
             return not self._take_turn()
         self._stop_following()
-        # The connection's reader may wait for a host, but not while it scans the rows.
+        # The connection's reader may be waiting for a primary worker, and so for this very start.
+        # The start therefore waits for that reader only while it scans the rows.
         return not self.is_done and (self._reader is not None or self._is_scanning)
 
     def begin(
         self, builder: Callable[[], NodeBuilder], on_done: Callable[[Exception | None], None]
     ) -> bool:
-        """Begin in the background, unless it has begun; False if it is another process's turn."""
+        """Begin the check in the background, unless it has begun already.
+
+        Return False if another process is checking its deploy, so that this process has to wait.
+        """
         if self._task is None and self._take_turn():
             self._task = asyncio.create_task(self._run(builder, on_done))
         return self._task is not None
@@ -131,7 +146,7 @@ class Preparation:
             finally:
                 work.cancel()
             work.result()
-        except Exception as exc:  # the node then starts without it, and names any lasting cause
+        except Exception as exc:  # the node then checks at its start, and reports a lasting cause
             if self._head_start is None:
                 is_usual = isinstance(exc, NotLocalError | ClientError)
                 text = "%s: the deploy is checked only after the failover: %r"
@@ -142,7 +157,7 @@ class Preparation:
         on_done(self._refusal)
 
     def _choose_reader(self) -> LocalReader:
-        """Share the connection's reader if that is on the node's files, or else make one."""
+        """Return the connection's reader if that reads the node's files, or else a new reader."""
         worker = self._worker
         if self._local is not None and self._local.shared is not None:
             return self._local
@@ -189,19 +204,19 @@ class Preparation:
         self._progress(field, checked, rows)
 
     def _stop_following(self) -> None:
-        """End with the present round, and wait for no host."""
+        """Make the check's own reader stop asking the primary worker, so this round is the last."""
         if self._reader is not None:
             self._reader.stop_waiting()
 
     def head_start(self) -> HeadStart | None:
-        """Return the result, unless another directory has taken the place of this one."""
+        """Return the result of a successful check, unless the data directory was replaced since."""
         with suppress(OSError):
             if self._lock and os.path.samestat(os.fstat(self._lock.fileno()), self._path.stat()):
                 return None if self._refusal else self._head_start
         return None
 
     def end(self) -> None:
-        """Abandon the work, or free its result, and let another process prepare."""
+        """Abandon the check, or free its result, and let another process check its deploy."""
         self._has_ended, self._head_start = True, None
         self._stop_following()
         if self._task is not None:
@@ -211,7 +226,10 @@ class Preparation:
 
 
 class _Following:
-    """Keeps a copy up to date during a long check: the host keeps only its latest entries."""
+    """A thread that keeps a reader's copy of the state up to date during a long check of a deploy.
+
+    The primary worker keeps only its latest entries, so a copy that lags too far must be reloaded.
+    """
 
     def __init__(self, reader: LocalReader) -> None:
         self._reader, self._is_stopped = reader, threading.Event()
@@ -227,7 +245,7 @@ class _Following:
                 self._reader.run(lambda copy: copy.view().close(), since_s=time.monotonic())
 
     def stop(self) -> None:
-        """Return when the copy no longer changes."""
+        """Stop the thread and wait for it, so that the copy of the state no longer changes."""
         self._is_stopped.set()
         if self._thread.ident is not None:
             self._thread.join()

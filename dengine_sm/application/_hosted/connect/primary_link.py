@@ -22,11 +22,13 @@ _PAUSE_S = 0.02
 
 
 class PrimaryLink:
-    """Tracks how far a connection's queries must see; any thread may use it.
+    """A connection's link to the primary worker's feed socket; any thread may use it.
+
+    It fetches entries and rows, and tracks the log index that local queries must see.
 
     Args:
-        worker: knows whether there is a primary worker, which may be this one.
-        timeout_s: for a request, including the wait for a takeover.
+        worker: knows whether there is a primary worker, which may be this process.
+        timeout_s: how long a request may take, including the wait for a takeover.
     """
 
     def __init__(self, worker: WorkerState, timeout_s: float) -> None:
@@ -34,11 +36,15 @@ class PrimaryLink:
         self._client, self._watching = self._new_client(), self._new_client()
         self._lock = threading.RLock()
         self.position: tuple[int, bytes] = (0, b"")
-        """The index and the base of the node's state, at its latest answer."""
+        """The log index of the node's state and the id of its last effect, in its latest answer."""
         self._barrier_s = -math.inf
-        """When the latest completed barrier began."""
+        """The monotonic time at which the latest completed read barrier began."""
         self._wanted = self._reached = object()
-        """These differ while the connection may have seen more than `position`."""
+        """Two tokens, which differ while the connection may have seen a later state than
+        `position`.
+
+        `invalidate` replaces `_wanted`, and `refresh` copies it to `_reached`.
+        """
         self._watched_index = -1
         self._is_closed = False
 
@@ -60,11 +66,14 @@ class PrimaryLink:
         self._wanted = object()
 
     def refresh(self, since_s: float, began_s: float) -> None:
-        """Make `position` cover a barrier, and all that the connection has seen.
+        """Ask the node for its log index, unless `position` is recent enough for a query.
+
+        Afterwards, `position` includes every command that was acknowledged before `since_s`, and
+        the state behind every result that this connection has received.
 
         Args:
-            since_s: a barrier counts only if it began later.
-            began_s: when the query began; the timeout counts from then.
+            since_s: an earlier read barrier is reused if it began after this time.
+            began_s: when the query began; the timeout counts from that time.
         """
         if self._barrier_s > since_s and self._wanted is self._reached:
             return
@@ -92,20 +101,24 @@ class PrimaryLink:
         """Yield all rows of one state of the node.
 
         Raises:
-            TooLargeError, PurgedError: they exceed the size, or the primary worker has stopped.
+            TooLargeError, PurgedError: the rows exceed `max_bytes`, or the primary worker has
+                stopped.
         """
         with closing(self._new_client()) as client:
             _, _, parts = self._send(client, Request.ROWS, max_bytes, time.monotonic())
             if parts is None:
                 raise TooLargeError(f"the state has more than {max_bytes} bytes")
             for _ in range(parts):
-                try:  # only once, because the copy belongs to one connection
+                try:  # no retry, because the copy of the rows ends with this connection
                     yield decode(_exchange(client, Request.PART, 0, self._timeout_s)[2])
                 except (ProposalOutcomeUnknown, NotLocalError) as exc:
                     raise PurgedError("the primary worker has stopped") from exc
 
     def wait_for_change(self) -> None:
-        """Return soon after an entry that follows the previous call, or earlier; for one thread."""
+        """Wait until the node has applied an entry since the previous call, or for about a second.
+
+        Only one thread at a time may call this.
+        """
         try:
             answer = _exchange(self._watching, Request.CHANGE, self._watched_index, 2 * WAIT_S)
             self._watched_index = answer[0]
@@ -125,7 +138,8 @@ class PrimaryLink:
         """Repeat a request until a primary worker answers it.
 
         Raises:
-            NotLocalError: the primary worker has no feed, or this one has failed to start a node.
+            NotLocalError: the primary worker has no feed socket, or this process has failed to
+                start a node.
             ClientError: the time is over, or the connection was closed.
         """
         worker, reason, code = self._worker, "", "DEADLINE_EXCEEDED"
@@ -138,7 +152,8 @@ class PrimaryLink:
                 reason, code = f": {worker.obstacle}", "UNAVAILABLE"
             else:
                 try:
-                    with suppress(NotLocalError):  # the connection may be to an earlier host
+                    # Try twice: the connection may still lead to an earlier primary worker.
+                    with suppress(NotLocalError):
                         return _exchange(client, kind, number, left_s)
                     return _exchange(client, kind, number, left_s)
                 except NotLocalError:
@@ -163,19 +178,19 @@ class PrimaryTail:
     """Follows the log through the primary worker, as a `Tail` does through files.
 
     Args:
-        link: says how far to read.
-        index: of the entry after which reading begins.
+        link: fetches the entries, and knows how far to read.
+        index: the log index after which reading begins.
     """
 
     def __init__(self, link: PrimaryLink, index: int) -> None:
         self._link, self.index = link, index
 
     def has_news(self) -> bool:
-        """Tell whether `read` has anything to do."""
+        """Tell whether the node is known to have entries that this tail has not read."""
         return self._link.position[0] > self.index
 
     def read(self, after: int = 0) -> Iterator[EntryBlock]:
-        """Yield the new entries, except those up to an index; see `Tail.read`."""
+        """Yield the new entries, except those up to the log index `after`; see `Tail.read`."""
         self.index = max(self.index, after)
         if self.has_news() or not after:
             for block in self._link.entries_after(self.index):

@@ -1,4 +1,4 @@
-"""How a process hosts the node of a `Machine`."""
+"""What the primary worker needs to run the node of a `Machine`."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ from dengine_sm.node._state.data_directory import stored_by
 
 @attrs.frozen
 class MachinePrimaryPart:
-    """The `PrimaryPart` of one open connection."""
+    """The part of the primary worker's job that is specific to a `Machine`; see `PrimaryPart`."""
 
     _machine: type[Machine]
     _worker: WorkerState
     _reader: LocalReader | None
-    """Runs the local queries of that connection."""
+    """The reader that runs the connection's local queries, or None."""
 
     def builder(self, directory: Directory) -> NodeBuilder:
-        """Return the builder of its node; without a configuration, the backend stays the same."""
+        """Return the node's builder; without a configuration, the directory keeps its backend."""
         config = directory.config
         if not directory.is_configured:
             storage = stored_by(directory.path).partition(ON)[2]
@@ -58,7 +58,7 @@ class MachinePrimaryPart:
         return bool((machine := machine_of(node)) and machine.state.is_deployed)
 
     def deploy_check(self) -> Preparation:
-        """Return a new check of its deploy."""
+        """Return a new check of this process's deploy, which runs before a takeover."""
         return Preparation(self._machine, self._worker, self._reader)
 
     def head_start(self) -> HeadStart | None:

@@ -19,10 +19,11 @@ class LocalQueries:
     def __init__(self, client: Client) -> None:
         self.metrics, self._client = CallMetrics(), client
         self._reporting = asyncio.Lock()
-        """A scrape waits for a report that is under way, so that it includes those queries."""
+        """This lock makes a scrape wait for a report under way, so that it includes those queries.
+        """
 
     async def run(self) -> None:
-        """Report a moment after a query was counted, until it is cancelled."""
+        """Send a report shortly after each newly counted query, until this task is cancelled."""
         loop, has_counts = asyncio.get_running_loop(), asyncio.Event()
 
         def wake() -> None:
@@ -34,7 +35,9 @@ class LocalQueries:
         while True:
             await has_counts.wait()
             await asyncio.sleep(_REPORT_S)
-            has_counts.clear()  # before the reset, or a count could go unreported
+            # The event is cleared before `report` resets the counts. In the other order, a query
+            # that is counted in between would go unreported.
+            has_counts.clear()
             await self.report()
 
     async def report(self) -> None:
@@ -52,7 +55,7 @@ class LocalQueries:
                     self.metrics.merge(series)
 
     async def report_last(self) -> None:
-        """Report before the connection closes, without delaying that for long."""
+        """Send a last report when the connection closes, without delaying the close for long."""
         with suppress(TimeoutError):
             await asyncio.wait_for(self.report(), _REPORT_S / 4)
 

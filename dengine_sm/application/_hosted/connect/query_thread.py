@@ -1,4 +1,4 @@
-"""Answers the queries of one busy connection without the event loop.
+"""In the primary worker, answers the queries of one busy connection without the event loop.
 
 Handing a query from the loop to a thread and back takes three times as long as a simple query.
 """
@@ -18,18 +18,20 @@ from dengine_sm._connect.calls.command_socket import CHUNK_BYTES, NO_SIGNAL
 
 _IDLE_S = 0.5
 _MOST_THREADS = 16
-"""Of the process; further connections stay with the event loop."""
+"""The most query threads in one process; further connections stay with the event loop."""
 
 _threads: set[QueryThread] = set()
 
 
 class QueryThread:
-    """Borrows a connection from its transport, until that is idle or needs the event loop.
+    """A thread that takes a socket over from the event loop, and answers its queries directly.
+
+    It hands the socket back when the caller is idle, or when a request needs the event loop.
 
     Args:
-        transport: between two requests.
+        transport: the connection's transport, which must be between two requests.
         answer: returns the answer to the received bytes, or None to leave them to the loop.
-        receive: gets such bytes, on the loop.
+        receive: is called in the event loop with the bytes that `answer` has left to it.
     """
 
     def __init__(
@@ -43,7 +45,7 @@ class QueryThread:
         self._socket: socket.socket | None = None
 
     def start(self) -> None:
-        """Take the connection, if a thread is to be had."""
+        """Take the connection over in a new thread, unless it is busy or no thread is available."""
         transport = self._transport
         is_busy = transport.is_closing() or transport.get_write_buffer_size()
         if is_busy or len(_threads) >= _MOST_THREADS or is_patched():
@@ -77,7 +79,8 @@ class QueryThread:
     def _serve(self, connection: socket.socket) -> None:
         received = unsent = b""
         try:
-            with suppress(OSError):  # the loop meets any error but the timeout again
+            # A timeout means that the caller is idle. The event loop meets any other error again.
+            with suppress(OSError):
                 while not unsent and (received := connection.recv(CHUNK_BYTES)):
                     if (answer := self._answer(received)) is None:
                         break

@@ -1,7 +1,7 @@
 """A copy of an application's state in this process, from a snapshot and the log after it.
 
-It reads the files of a directory, whichever backend stores the state there, and changes none.
-On a shared log, it reads what the hosting process sends.
+This read cache reads the files of a directory, whichever backend stores the state there, and
+changes no file. On a shared log, it reads what the primary worker sends.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ from dengine_sm.storage._memory import MemoryEngine, estimated_bytes
 from dengine_sm.storage._rows import SNAPSHOT_FILE, read_rows
 
 _LOADS = 3
-"""A host may delete a snapshot or purge the log while they are read."""
+"""How often a load is tried, because the node may delete a snapshot or purge the log meanwhile."""
 _RACES = (PurgedError, SnapshotError, StorageError)
 _MEASURED_SHARE = 0.25
-"""Of the limit; a smaller snapshot is loaded without being measured first."""
+"""A snapshot below this share of the read cache's size limit is loaded without being measured."""
 
 _Loaded: TypeAlias = tuple[Application, LogTail | None]
 
@@ -52,7 +52,10 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class _LimitedEngine(MemoryEngine):
-    """If it has a limit, it stores no idempotency keys, so that they take none of its memory."""
+    """The engine of a read cache, which raises `TooLargeError` when it exceeds its size limit.
+
+    With a finite limit, it stores no idempotency keys, so that they take none of its memory.
+    """
 
     def __init__(self, directory: Path, max_bytes: float) -> None:
         super().__init__(directory)
@@ -65,7 +68,7 @@ class _LimitedEngine(MemoryEngine):
 
 
 def require_readable(application: Application, path: Path, format: str = "") -> None:
-    """Raise `ConfigError` if a directory, or a further format, is that of another class."""
+    """Raise `ConfigError` if the application cannot read a directory's formats, or `format`."""
     names = [*stored_formats(path).values()] if path.is_dir() else []
     for name in (*names, format):
         if name and not application.reads(name):
@@ -74,7 +77,11 @@ def require_readable(application: Application, path: Path, format: str = "") -> 
 
 
 def _require_room(snapshot: PublishedSnapshot, max_bytes: float) -> None:
-    """Refuse a large snapshot before its rows take memory; its size alone includes the keys."""
+    """Raise `TooLargeError` if a snapshot's rows would exceed `max_bytes`, before they are loaded.
+
+    The rows are measured, because the file's size includes the idempotency keys, which a read cache
+    omits.
+    """
     path, keys, size_bytes = snapshot.directory / SNAPSHOT_FILE, KeyRows(), 0
     if snapshot.size_bytes > max_bytes * _MEASURED_SHARE and path.exists():
         with storage_errors(path, "read"):
@@ -92,7 +99,7 @@ def replayed(
     max_bytes: float = math.inf,
     format: str = "",
 ) -> Application:
-    """Return a private state in memory, after a snapshot and some entries."""
+    """Return a new application in memory that has loaded `snapshot` and applied `blocks`."""
     application = Application(machine, path, engine := _LimitedEngine(path, max_bytes))
     require_readable(application, path, snapshot.metadata.format if snapshot else format)
     if snapshot is not None:
@@ -108,10 +115,12 @@ def replayed(
 
 
 class ReadCache:
-    """Loads the state at its first use, and then follows the log. Any thread may use it.
+    """A copy of the state in memory, which is loaded at its first use and then follows the log.
+
+    Any thread may use it.
 
     Args:
-        machine: the class.
+        machine: this process's class.
         path: a data directory, in use or not, or a backup.
         max_bytes: the most memory that the state may take.
     """
@@ -128,7 +137,7 @@ class ReadCache:
         """Return the state, with every entry that was synced before this call.
 
         Raises:
-            TooLargeError, StorageError, SnapshotError, ConfigError: it cannot be loaded.
+            TooLargeError, StorageError, SnapshotError, ConfigError: the state cannot be loaded.
         """
         attempts = _LOADS
         with self._lock:
@@ -136,7 +145,7 @@ class ReadCache:
                 try:
                     application, tail = loaded = self._loaded or self._wait_for_load()
                     if tail is not None and tail.has_news():
-                        self._loaded = None  # an interrupt may leave it half written
+                        self._loaded = None  # an interrupt may leave the state half updated
                         for block in tail.read():
                             _finish(application.apply_chunk(block))
                     self._loaded = loaded
@@ -150,7 +159,11 @@ class ReadCache:
                         raise
 
     def _wait_for_load(self) -> _Loaded:
-        """Load in a thread, which goes on if the caller is interrupted, as by a timeout."""
+        """Load the state in a thread, and wait for the result.
+
+        If the caller is interrupted, as by a timeout, the thread goes on, and the next query waits
+        for the same load.
+        """
         if (loading := self._loading) is None:
             loading = Future()
             separate_loops()
@@ -181,7 +194,10 @@ class ReadCache:
 
 
 class FedReadCache(ReadCache):
-    """A replica that the hosting process fills; it reaches at least the link's position."""
+    """A read cache that gets its rows and entries from the primary worker's feed socket.
+
+    Its state is at least as new as `PrimaryLink.position`.
+    """
 
     def __init__(
         self, machine: type[Machine], path: Path, max_bytes: float, link: PrimaryLink
@@ -190,7 +206,7 @@ class FedReadCache(ReadCache):
         self._link = link
 
     def current(self) -> ApplicationState:
-        """Return the state; load it again if it is not one that the node has had."""
+        """Return the state; load it again if it is ahead of the node's state, or has diverged."""
         with self._lock:
             state = super().current()
             # After a shared log was restored, the same index may stand for another entry.
@@ -213,7 +229,7 @@ class FedReadCache(ReadCache):
 
 
 class PastReadCache(ReadCache):
-    """A replica that stays at a point in time, or at the end that a continuous backup had."""
+    """A read cache that stays at a point in time, or at the end that a continuous backup had."""
 
     def __init__(self, machine: type[Machine], directory: Directory) -> None:
         super().__init__(machine, directory.path)
@@ -238,7 +254,10 @@ class PastReadCache(ReadCache):
 
 
 def _finish(work: Coroutine[Any, Any, Any]) -> None:
-    """Run a coroutine that never waits. The calling thread may have a running event loop."""
+    """Run a coroutine that never waits, without an event loop.
+
+    `asyncio.run` cannot be used, because the calling thread may have a running event loop.
+    """
     try:
         work.send(None)
     except StopIteration:

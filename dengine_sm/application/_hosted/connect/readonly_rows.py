@@ -1,8 +1,8 @@
-"""The shared reader of a read-only connection, which must never be a burden to the service.
+"""Lets a read-only connection read the state's files, without ever burdening the service.
 
 No node has to run, but the engine may create or change its lock files. The connection closes the
-files before a fork, unless a query is running. In these cases it loads a replica instead, and keeps
-that until it is closed:
+files before a fork, unless a query is running. In the following cases it loads a read cache
+instead, and keeps that cache until the connection is closed:
 
 - The engine's plugin is not installed, or `state-*` belongs to another user or is not writable.
 - No node runs, and the next one would check the files first, as on `lmdb` after a kill, or after a
@@ -38,20 +38,23 @@ from dengine_sm.storage._store import directory_bytes
 from dengine_sm.storage.engine import View
 
 _GROWTH_BYTES = 64 << 20
-"""An engine cannot reuse the space that a view shows; its files may grow by this much for one."""
+"""How much the state's files may grow during one query, before the query's view is closed.
+
+The files grow because an engine cannot reuse the space of the rows that an open view shows.
+"""
 _LOOK_S = 1.0
 
 logger = logging.getLogger("dengine_sm.connect")
 
 
 class RevokedError(StorageError):
-    """A query has pinned the state for too long."""
+    """A query's view was closed, because the state's files grew too much while it was open."""
 
 
 def open_readonly(
     machine: type[Machine], directory: Directory
 ) -> tuple[SharedRows, TailedState] | None:
-    """Open the files of a directory's state; None if a replica has to take their place."""
+    """Open the files of a directory's state; None if a read cache has to take their place."""
     path = directory.path
     # The master of uWSGI forks without hooks, so its workers would inherit the open storage.
     if (worker_id := getattr(sys.modules.get("uwsgi"), "worker_id", None)) and not worker_id():
@@ -61,7 +64,9 @@ def open_readonly(
         require_readable(Application(machine, path), path)
         config = directory.config if directory.is_configured else None
         shared = open_shared_rows(path, config, is_readonly=True)
-    except Exception as exc:  # also of a plugin's import; the replica reports what matters
+    # This includes a plugin's failed import. If the error matters, loading the read cache raises it
+    # again.
+    except Exception as exc:
         raise_interruption(exc)
         logger.debug("%s: the read-only connection loads a read cache: %s", path, exc)
         return None
@@ -75,7 +80,10 @@ def open_readonly(
 
 
 def _watch(shared: SharedRows, views: ref[_Views]) -> None:
-    """Close the reader once its connection is dropped, or a purge has deleted its state."""
+    """In a thread, close the shared rows once their connection is dropped or a purge deletes them.
+
+    Until then, it also closes each view during which the files have grown too much.
+    """
     while (present := views()) is not None:
         present.limit_growth()
         if not shared.is_current():
@@ -91,7 +99,7 @@ def _watch(shared: SharedRows, views: ref[_Views]) -> None:
 
 
 class _Views:
-    """The views of a shared reader."""
+    """Opens views of `SharedRows`, and tracks them so that `limit_growth` can close them."""
 
     def __init__(self, shared: SharedRows) -> None:
         self._shared = shared
@@ -99,7 +107,8 @@ class _Views:
 
     def view(self) -> View:
         view = _RevocableView(self._shared.view(), self._shared.directory)
-        # No Python code runs when it dies: that would swallow the exception of a signal handler.
+        # The callback is a built-in method, so no Python code runs when the view is collected. Such
+        # code would swallow the exception of a signal handler.
         self.open.add(ref(view, self.open.discard))
         return view
 
@@ -117,7 +126,7 @@ class _RevocableView(ClosableView):
     """A view that is closed once the files have grown too much, even while its query sleeps."""
 
     first_bytes: int | None = None
-    """The size of the state's files when this view was first seen."""
+    """The size of the state's files when `limit_growth` first saw this view."""
 
     def __init__(self, view: View, directory: Path) -> None:
         super().__init__(view)

@@ -35,22 +35,24 @@ class MachineRouter(Router):
         self._watches: set[Any] = set()
 
     def start(self) -> None:
-        """Start as a `Router` does, and report the local queries from now on."""
+        """Start as a `Router` does, and begin to report the metrics of local queries."""
         super().start()
         if self.worker is not None:
             self._reporting = asyncio.create_task(self.local_queries.run())
 
     def prepare_close(self) -> None:
-        """Abandon the check of a deploy, unless a call waits for it."""
+        """Before a close, abandon the check of this process's deploy unless a call needs it."""
         if self.worker is not None and not self.has_calls:
             self.worker.end_preparation()
 
     async def _disconnect(self) -> None:
-        for watch in [*self._watches]:  # otherwise the loop's end closes them in any order
-            with suppress(RuntimeError):  # a caller waits in it, and is cancelled later
+        for watch in [*self._watches]:  # or the event loop's end would close them in any order
+            with suppress(RuntimeError):  # a caller waits in the watch, and is cancelled later
                 await watch.aclose()
         if self._reporting is not None:
-            if self.worker and self.worker.own.primary:  # the counts of its own node end here
+            # A last report is only for another process's node, because the metrics of this
+            # process's node end with it.
+            if self.worker and self.worker.own.primary:
                 await self.local_queries.report_last()
             self._reporting.cancel()
         await close_sessions(self.client, self.queue.session_ids)
@@ -85,10 +87,15 @@ class MachineRouter(Router):
         decode: Decode,
         schema_error: Exception | None,
     ) -> ApplyResult:
-        """Send a query to the host; take over only if this process's code could do better."""
+        """Send a query to the primary worker, or to the servers.
+
+        This process asks to take over only if it has a higher version, or if the primary worker's
+        code cannot run the query or returns a result that this code cannot decode.
+        """
         if (worker := self.worker) is None:
             return await ask()
-        # The host serves older code. Newer code has to learn that it could not start.
+        # The primary worker's older code could answer, but that would hide that this newer code
+        # cannot start on the stored state.
         if schema_error and worker.own.has_newer_code:
             raise schema_error
         worker.report_call(Happened.QUERY_FORWARDED)
@@ -109,7 +116,11 @@ class MachineRouter(Router):
     async def watch(
         self, query: bytes, decode: Decode, schema_error: Exception | None
     ) -> AsyncGenerator[ApplyResult]:
-        """Yield the results of a query. Even the host uses the socket, to outlast a takeover."""
+        """Yield the results of a watched query from the node.
+
+        Even the primary worker uses the gRPC socket for this, so that the watch outlasts a
+        takeover.
+        """
         results = None
 
         async def begin(_: Node | None) -> ApplyResult:

@@ -41,8 +41,9 @@ def sandbox(
         start: the first time of the clock, with a time zone; by default the present.
 
     Raises:
-        ConfigError: the connection cannot host a directory, or that is in a sandbox already.
-            A shared log, addresses, `readonly=True` and `host=False` are therefore refused.
+        ConfigError: the connection cannot run the node of a directory, or the directory is in a
+            sandbox already. A shared log, addresses, `readonly=True` and `host=False` are therefore
+            refused.
     """
     if isinstance(cast("object", connection), CustomConnection | AsyncCustomConnection):
         raise ConfigError("sandbox: only for a Machine; give a custom one a temporary directory")
@@ -96,7 +97,7 @@ class Sandbox:
         self.advance_to(self.now)
 
     async def _run_due(self, node: Node) -> float:
-        """Run what is due now; return the milliseconds until more is."""
+        """Run the timers and tasks that are due now; return the milliseconds until the next one."""
         tasks = (core := core_of(node)).runner
         assert isinstance(tasks, TaskRunner)
         try:

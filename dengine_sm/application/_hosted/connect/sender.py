@@ -26,12 +26,15 @@ class MachineSender(Sender):
     """A `Sender` for the encoded commands of a `Machine`."""
 
     socket_prefix = b"\xffE2 batch"
-    """Begins like a log entry that only nodes may write. A primary worker up to 0.7.0 knows no
-    batches, and so answers that nothing has run; the commands then go to it over gRPC.
+    """The first bytes of a batch on the command socket; they begin like an entry that only nodes
+    may write.
+
+    A primary worker up to 0.7.0 knows no batches, and so answers that nothing has run. The commands
+    then go to that worker over gRPC.
     """
 
     def route(self, calls: Sequence[Call]) -> Node | None:
-        """Find the node as a `Sender` does, and claim it if the commands need this code."""
+        """Find the node as a `Sender` does, and ask to take over if the commands need this code."""
         node = super().route(calls)
         if (worker := self.worker) is None:
             return None
@@ -50,7 +53,10 @@ class MachineSender(Sender):
         return node
 
     def may_send_directly(self, primary: CodeFingerprint) -> bool:
-        """Tell whether the election knows already that this process sends commands."""
+        """Tell whether a command may skip `route`, because the election need not hear of it.
+
+        That is so after this process's first command, unless its code still awaits a deploy.
+        """
         assert self.worker is not None
         gives_way = self.worker.own.code.gives_way == GivesWay.AWAITS_DEPLOY
         return self.worker.membership.has_commanded and not gives_way

@@ -22,13 +22,15 @@ from dengine_sm.storage.engine import Engine, View, shared_reader_method
 
 
 class SharedRows:
-    """The rows of one state; see `open_shared_rows`. Any thread may call the methods.
+    """Reads the rows in a node's storage files, while another process may be writing them.
+
+    `open_shared_rows` makes it. Any thread may call the methods.
 
     Args:
-        data_dir: of the node.
-        directory: of the state.
-        reader: open.
-        is_in_use: reads the record `STATE`, and tells whether it names the reader's state.
+        data_dir: the node's data directory.
+        directory: the folder with the state's files.
+        reader: the open reader of those files.
+        is_in_use: reads the file `STATE`, and tells whether it names the reader's state.
     """
 
     def __init__(
@@ -36,22 +38,28 @@ class SharedRows:
     ) -> None:
         self.directory = directory
         self.view: Callable[[], View] = reader.view
-        """Pins the present state; may raise the engine's exceptions; `StorageError` once closed."""
+        """Returns a view of the present rows.
+
+        It may raise the engine's own exceptions, and raises `StorageError` after `close`.
+        """
         self.closed, self._reader = threading.Event(), reader
         self._record = os.fspath(data_dir / "STATE")
         self._is_in_use = is_in_use
         self._confirmed: tuple[int, int] | None = None
-        """Inode and time of the last record that named this state."""
+        """The inode and change time of the file `STATE` when it was last found to name this state.
+        """
 
     def close(self) -> None:
-        """Close the reader; each open view releases the rest when it is closed or dropped."""
+        """Close the reader. An open view keeps its files until it is closed or dropped."""
         self.closed.set()
         self._reader.close()
 
     def is_current(self) -> bool:
-        """Tell whether this state is still the one in use; usually costs one `stat`."""
+        """Tell whether the node still uses this state; that usually costs one `stat`."""
         try:
-            status = os.stat(self._record)  # before it is read: it may be replaced in between
+            # The `stat` comes before the file is read. In the other order, a file that is replaced
+            # in between would count as confirmed.
+            status = os.stat(self._record)
             if (version := (status.st_ino, status.st_ctime_ns)) != self._confirmed:
                 if not self._is_in_use():
                     return False
@@ -67,9 +75,11 @@ def open_shared_rows(
     """Open the state of a `Machine` for reading, whether or not a node runs.
 
     Args:
-        data_dir: of the node.
-        config: its options are used if they are for the storage that holds the state.
-        is_readonly: the caller may be any user, and no node may run that would check the state.
+        data_dir: the node's data directory.
+        config: the configuration, whose options are used if they are for the storage that holds the
+            state.
+        is_readonly: whether the caller is a read-only connection. It may belong to any user, and
+            there may be no running node that has checked the files, so further checks apply.
 
     Returns:
         None if the storage has no shared readers.
