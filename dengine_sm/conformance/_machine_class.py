@@ -9,7 +9,7 @@ import functools
 from collections.abc import Callable, Mapping
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 
@@ -34,9 +34,6 @@ from dengine_sm.errors import ConfigError, ContractViolationError
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.plugins import GROUP, Backend, find
 
-if TYPE_CHECKING:
-    from dengine_sm.application._hosted.conformance.suite import MachineTests
-
 _SIGNS = {"apply", "query", "apply_chunk", "last_applied", "__getattr__"}
 """A class that has one of these attributes is taken for a state machine, so that the loader lists
 its mistakes.
@@ -55,7 +52,7 @@ def _imported(place: str) -> Any:
         raise ConfigError(f"{place}: {exc}") from exc
 
 
-def machine_tests_of(name: str) -> type[MachineTests] | None:
+def machine_tests_of(name: str) -> type[Any] | None:
     """Return the `MachineTests` for a backend or MODULE:CLASS; None if that is no `Machine`.
 
     Raises:
