@@ -57,7 +57,7 @@ A takeover replays the log since the last snapshot, and this amount takes about 
 Where: TypeAlias = str | os.PathLike[str] | Sequence[str] | NodeConfig
 
 _PRIVATE = ".connect"
-"""The folder of `connect` in a data directory. A node ignores it, because its name has a dot."""
+"""The folder of `connect` in a data directory. Nodes ignore names that begin with a dot."""
 _RETENTION_FILES = "history", "retention"
 """The two files that store the retention.
 
