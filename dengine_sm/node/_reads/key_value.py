@@ -219,6 +219,7 @@ class KeyValueMethods:
 
     async def lease(self, lease: int) -> kv.Lease | None:
         """Return a lease with its keys, and its time to live as of now; None if it has ended."""
+        found: kv.Lease | None
         found, times = await self._core.reads.run(
             _LINEARIZABLE, lambda can: (can.lease(lease), can.times() if can.times else None)
         )
