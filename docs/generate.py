@@ -39,7 +39,7 @@ from dengine_sm.conformance._log_store import suite as store_suite
 from dengine_sm.kv import KeyValueOptions
 from dengine_sm.log import store
 from dengine_sm.log._embedded.writer import FileLogOptions
-from dengine_sm.server import _monitoring
+from dengine_sm.server import _http, _metrics
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
 REGION = re.compile(r"^(<!-- generated: (.+?) -->\n).*?^(?=<!-- end -->)", re.S | re.M)
@@ -268,7 +268,7 @@ async def _node_metrics(directory: Path) -> list[Metric]:
     )
     async with NodeBuilder(settings).state_machine(Example).build() as node:
         await node.execute(Example.touch)
-        return await _monitoring.Monitoring(node)._node_families()
+        return _metrics.node_families(node, True, await node.describe_machine())
 
 
 def _metric_table(families: Iterable[Metric]) -> Iterator[str]:
@@ -286,8 +286,8 @@ def _metrics_of_a_node() -> Iterator[str]:
 
 
 def _metrics_of_a_server() -> Iterator[str]:
-    traffic = _monitoring.Traffic({("unary", "service", "method"): _monitoring.Counts()})
-    return _metric_table(_monitoring._calls(traffic))
+    traffic = _http.Traffic({("unary", "service", "method"): _http.Counts()})
+    return _metric_table(_metrics._calls(traffic))
 
 
 REGIONS: Mapping[str, Callable[[], Iterable[str]]] = {

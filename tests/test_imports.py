@@ -70,6 +70,46 @@ print("loaded:", sorted({names} & set(sys.modules)))
     assert python(code).endswith("loaded: []")
 
 
+START = """
+import sys
+from dengine_sm import connect
+{machine}
+unused = ("dengine_sm.etcd", "dengine_sm.server._standard", "prometheus_client", {more})
+with (counter := connect(Counter, {directory!r})).serve():
+    counter.execute({command})
+    print([name for name in sys.modules if name.startswith(unused)])
+"""
+MACHINE = """
+from dengine_sm import Machine, command
+class Counter(Machine, strict=True, needs_serve=True):
+    total: int = 0
+    @command
+    def add(self, amount: int) -> None:
+        self.total += amount
+"""
+CUSTOM = """
+from dengine_sm import SimpleStateMachine
+class Counter(SimpleStateMachine, strict=True):
+    needs_serve, total = True, 0
+    def apply(self, command): self.total += int(command)
+    def query(self, query): return b"%d" % self.total
+    def save(self, path): path.write_text(str(self.total))
+    def load(self, path): self.total = int(path.read_text())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("machine", "command", "more"),
+    [(MACHINE, "Counter.add, 5", ""), (CUSTOM, "b'5'", "'dengine_sm.kv._machine'")],
+    ids=["Machine", "custom"],
+)
+def test_a_start_loads_only_what_it_uses(tmp_path, machine, command, more):
+    code = START.format(machine=machine, directory=str(tmp_path), command=command, more=more)
+
+    assert python(code) == "[]"
+
+
 def test_an_old_path_gives_the_moved_module_itself():
     for old, new in MOVED.items():
         module = importlib.import_module(old)

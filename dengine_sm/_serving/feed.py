@@ -11,8 +11,6 @@ from itertools import chain
 from operator import itemgetter
 
 from dengine_sm.errors import NotRunningError, RevisionError
-from dengine_sm.etcd._kv import key_value
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event, Range
 from dengine_sm.kv._commands import is_in_range
 from dengine_sm.node import Node
@@ -70,15 +68,8 @@ class Watcher:
         self._deletes = deletes
 
     def encode(self, event: Event) -> bytes:
-        """Return a change as the field `events` of etcd's WatchResponse."""
-        if event.entry is None:
-            kind, kv = 1, pb.KeyValue(key=event.key, mod_revision=event.revision)
-        else:
-            kind, kv = 0, key_value(event.entry)
-        previous = key_value(event.previous) if self.with_previous else None
-        change = pb.Event(type=kind, kv=kv, prev_kv=previous)
-        encoded: bytes = pb.WatchResponse(events=[change]).SerializeToString()
-        return encoded
+        """Return a change as the client gets it. This base class only waits, and sends nothing."""
+        return b""
 
     def wants(self, event: Event) -> bool:
         """Tell whether a change passes this watcher's filters, and is not before its revision."""

@@ -13,6 +13,7 @@ named as in `/health?exclude=NOSPACE`.
 from __future__ import annotations
 
 import errno
+import hashlib
 import logging
 import time
 
@@ -54,6 +55,11 @@ def adds_data(command: Command) -> bool:
         case CompareAndSwap():
             return command.new is not None
     return isinstance(command, Put | GrantLease)
+
+
+def number_of(text: str) -> int:
+    """Derive a member id from a text, such as an address, so that all nodes get the same id."""
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") | 1
 
 
 class Space:

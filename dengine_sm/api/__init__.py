@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from importlib.resources import files
 from typing import Any, TypeVar
 
@@ -47,3 +48,13 @@ def encode_long(response: Any, entries: list[T], part_of: Callable[[list[T]], An
         parts.append(part_of(entries[:_PART]).SerializeToString())
         del entries[:_PART]
     return b"".join([*parts, response.SerializeToString()])
+
+
+@lru_cache(4096)
+def field_head(number: int, size: int) -> bytes:
+    """Return the tag and the length that precede the bytes of a protobuf field."""
+    head = [number << 3 | 2]
+    while size >= 1 << 7:
+        head.append(size & 127 | 128)
+        size >>= 7
+    return bytes((*head, size))

@@ -12,7 +12,6 @@ from dengine_sm._base.retries import Backoff
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.client._servers import NodeCutOffError, Servers, new_backoff, pause_after
 from dengine_sm.errors import ClientError, RevisionError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event, KeyValue
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.rpc import ClientCall
@@ -113,6 +112,8 @@ def watch(
     With `has_begun`, the watch waits for a server from the start, and does not fail if none
     answers.
     """
+    from dengine_sm.etcd.messages import pb  # watches of queries do without etcd's API
+
     start, end = (key or b"", b"") if prefix is None else range_of(prefix)
     newest = 0  # the newest revision of the store that a server has reported
 
@@ -126,19 +127,23 @@ def watch(
             revision = revision or answer.header.revision + 1
             has_begun = True
         backoff = new_backoff()
+        # The progress notifications keep a compaction from overtaking an idle watch.
+        create = pb.WatchCreateRequest(key=start, range_end=end, prev_kv=True, progress_notify=True)
         while True:
             try:
                 async with AsyncExitStack() as stack:
                     call = await servers.stream(
                         "/etcdserverpb.Watch/Watch", stack, needs_leader=True
                     )
-                    await call.send(_request(start, end, revision))
+                    create.start_revision = revision
+                    await call.send(pb.WatchRequest(create_request=create).SerializeToString())
                     while True:
                         try:
-                            response = _response(await anext(call, None), revision, newest)
+                            message = await anext(call, None)
                         except asyncio.CancelledError as exc:
                             yield exc
                             continue
+                        response = _response(pb.WatchResponse, message, revision, newest)
                         backoff.failures, newest = 0, response.header.revision
                         for event in response.events:
                             yield _event(event)
@@ -161,22 +166,11 @@ def key_value(one: Any) -> KeyValue:
     )
 
 
-def _request(start: bytes, end: bytes, revision: int) -> bytes:
-    create = pb.WatchCreateRequest(
-        key=start,
-        range_end=end,
-        start_revision=revision,
-        prev_kv=True,
-        progress_notify=True,  # so that compaction does not overtake an idle watch
-    )
-    return bytes(pb.WatchRequest(create_request=create).SerializeToString())
-
-
-def _response(message: bytes | None, revision: int, newest: int) -> Any:
-    """Decode a message; raise if the watch has ended."""
+def _response(kind: Any, message: bytes | None, revision: int, newest: int) -> Any:
+    """Decode a message as `kind`, which is etcd's `WatchResponse`; raise if the watch has ended."""
     if message is None:
         raise ClientError("the server has ended the watch", code="UNAVAILABLE")
-    response = pb.WatchResponse.FromString(message)
+    response = kind.FromString(message)
     if response.compact_revision:
         raise RevisionError(
             f"compacted: revision {revision} is gone, the history begins with revision "

@@ -46,9 +46,16 @@ A node that is cut off from its log behaves like an etcd member without a leader
 - `Status` reports leader 0, and `etcdserver: no leader` in `errors`.
 """
 
-from dengine_sm.etcd._errors import refusal
-from dengine_sm.etcd._gateway import Gateway
-from dengine_sm.etcd._services import Etcd
-from dengine_sm.etcd.messages import SERVICES
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.lazy import import_on_use
+
+if TYPE_CHECKING:
+    from dengine_sm.etcd._errors import refusal
+    from dengine_sm.etcd._gateway import Gateway
+    from dengine_sm.etcd._services import Etcd
+    from dengine_sm.etcd.messages import SERVICES
 
 __all__ = ["SERVICES", "Etcd", "Gateway", "refusal"]
+
+import_on_use(__name__, "etcd.messages", "etcd._errors", "etcd._services", "etcd._gateway")

@@ -2,29 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from dengine_sm._serving.requests import no_rights
 from dengine_sm.etcd._errors import rejection
 from dengine_sm.etcd._kv import delete_of, put_of, transaction_of
 from dengine_sm.kv._commands import changes_a_key_twice
 from dengine_sm.kv._results import DUPLICATE_KEY
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.users import ROOT, Right, rights_for
-
-check_again: ContextVar[Callable[[], Awaitable[None] | None]] = ContextVar(
-    "check_again", default=lambda: None
-)
-"""A function that checks the current call's rights again. Lock and Campaign use it.
-
-They may wait so long for their turn that the user's rights have changed meanwhile.
-"""
-
-
-def no_rights(_: Any) -> Iterable[Right]:
-    """Return no rights, for a call that every logged-in user may make."""
-    return []
 
 
 def _range(request: Any) -> Iterable[Right]:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
 from typing import Any
 
-from dengine_sm.api import encode_long
+from dengine_sm.api import encode_long, field_head
 from dengine_sm.etcd._errors import error, rejection
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import (
@@ -230,13 +229,3 @@ def _cut(entries: Sequence[KeyValue]) -> Iterator[list[Any]]:
 def _as_field(number: int, parts: list[bytes]) -> list[bytes]:
     """Put the tag and the length before an encoded message."""
     return [field_head(number, sum(map(len, parts))), *parts]
-
-
-@lru_cache(4096)
-def field_head(number: int, size: int) -> bytes:
-    """Return the tag and the length that precede the bytes of a protobuf field."""
-    head = [number << 3 | 2]
-    while size >= 1 << 7:
-        head.append(size & 127 | 128)
-        size >>= 7
-    return bytes((*head, size))

@@ -13,8 +13,8 @@ import secrets
 from typing import Any
 
 from dengine_sm._serving.feed import Watcher
+from dengine_sm._serving.requests import check_again
 from dengine_sm.errors import RevisionError
-from dengine_sm.etcd._access import check_again
 from dengine_sm.etcd._kv import check_key, key_value
 from dengine_sm.etcd._store import Store
 from dengine_sm.etcd.messages import pb

@@ -16,6 +16,8 @@ from typing import Any
 import attrs
 from google.protobuf.text_format import MessageToString
 
+from dengine_sm._serving.quota import number_of
+from dengine_sm._serving.requests import consistency_of
 from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.etcd._auth import Auth, Logins
 from dengine_sm.etcd._errors import error, rejection
@@ -34,7 +36,7 @@ from dengine_sm.etcd._kv import (
 from dengine_sm.etcd._large_responses import LongAnswers, repeats_keys, transact_and_read
 from dengine_sm.etcd._lock_and_election import Recipes
 from dengine_sm.etcd._snapshot import snapshot
-from dengine_sm.etcd._store import Store, number_of, value_of
+from dengine_sm.etcd._store import Store, value_of
 from dengine_sm.etcd._watch import WatchStream
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import (
@@ -52,7 +54,6 @@ from dengine_sm.kv import (
 from dengine_sm.kv._commands import encode_put
 from dengine_sm.kv._reads import operations_in
 from dengine_sm.kv._results import LEASE_NOT_FOUND, TOO_LARGE, Answer
-from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import Later, RpcError, Status
 
@@ -72,16 +73,12 @@ _MEMBERS_S = 1.0
 _EVENTUAL = ReadConsistency.EVENTUAL
 
 
-def consistency_of(is_serializable: bool) -> ReadConsistency:
-    """Return the consistency of a read, given whether it may be stale."""
-    return _EVENTUAL if is_serializable else ReadConsistency.LINEARIZABLE
-
-
 class Etcd(Recipes, Auth):
     """Answers etcd's calls from a node.
 
     Args:
-        node: runs a key-value machine; may stop and start meanwhile.
+        store: executes the commands on the node.
+        url: where clients reach the node.
         logins: checks passwords.
         max_answer_bytes: the size above which an answer is oversized. Oversized answers are sent
             one at a time.
@@ -91,7 +88,8 @@ class Etcd(Recipes, Auth):
 
     def __init__(
         self,
-        node: Node,
+        store: Store,
+        url: str,
         logins: Logins,
         max_answer_bytes: int,
         wait_for_room: Callable[[], Awaitable[None]],
@@ -102,21 +100,9 @@ class Etcd(Recipes, Auth):
         self._max_range_bytes = max(max_range_bytes, max_answer_bytes)
         self._hashing = asyncio.Lock()
         self._logins = logins
-        self._node = node
-        self._store = Store(node)
-        self.feed = self._store.feed
-        """The feed of the store's changes, which the server's own services use too."""
-        self.commands = self._store.commands
-        self.space = self._store.space
-        """The quota and the alarms, which apply to the server's own services too."""
-        self._url = ""
+        self._store, self._node, self._space, self._url = store, store.node, store.space, url
         self._nodes: Sequence[Mapping[str, Any]] = ()
         """The nodes of the cluster, as the shared log last listed them."""
-
-    def announce(self, address: str, *, is_encrypted: bool) -> None:
-        """Set where clients reach this node."""
-        self._url = f"http{'s' * is_encrypted}://{address}"
-        self._store.member_id = self.space.member_id = number_of(address)
 
     # KV
 
@@ -205,9 +191,10 @@ class Etcd(Recipes, Auth):
             request.lease or request.prev_kv or request.ignore_value or request.ignore_lease
         )
         if key and not has_options:
-            if self.space.is_limited:
-                self.space.admit(request.ByteSize())
-            return Later(self.commands.submit(encode_put(key, request.value)), self._answer_put)
+            if self._space.is_limited:
+                self._space.admit(request.ByteSize())
+            command = encode_put(key, request.value)
+            return Later(self._store.commands.submit(command), self._answer_put)
         return self._put(put_of(request))
 
     def _answer_put(self, done: asyncio.Future[ApplyResult]) -> bytes:
@@ -392,7 +379,7 @@ class Etcd(Recipes, Auth):
         errors = ["etcdserver: no leader"] if status.outage else []
         errors += [
             MessageToString(pb.AlarmMember(memberID=member, alarm=kind), as_one_line=True)
-            for member, kind in self.space.alarms()
+            for member, kind in self._space.alarms()
         ]
         return pb.StatusResponse(
             header=header,
@@ -400,7 +387,7 @@ class Etcd(Recipes, Auth):
             storageVersion=VERSION,
             dbSize=size,
             dbSizeInUse=size,
-            dbSizeQuota=self.space.quota_bytes,
+            dbSizeQuota=self._space.quota_bytes,
             errors=errors,
             leader=0 if status.outage else leader,
             raftIndex=status.commit_index,
@@ -413,11 +400,11 @@ class Etcd(Recipes, Auth):
         one = request.memberID, request.alarm
         found = []
         if request.action == pb.AlarmRequest.GET:
-            found = [alarm for alarm in self.space.alarms() if request.alarm in (0, alarm[1])]
+            found = [alarm for alarm in self._space.alarms() if request.alarm in (0, alarm[1])]
         elif request.action == pb.AlarmRequest.DEACTIVATE:
-            found = [one] if self.space.deactivate(*one) else []
+            found = [one] if self._space.deactivate(*one) else []
         elif request.alarm:
-            self.space.activate(*one)
+            self._space.activate(*one)
             found = [one]
         alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in found]
         return pb.AlarmResponse(header=await self._store.local_header(), alarms=alarms)

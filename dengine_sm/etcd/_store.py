@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Awaitable
 from typing import Any
 
@@ -29,11 +28,6 @@ from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import Status
 
 
-def number_of(text: str) -> int:
-    """Derive a member id from a text, such as an address, so that all nodes get the same id."""
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") | 1
-
-
 def value_of(result: ApplyResult) -> bytes | None:
     """Return the value of a command's result, or raise etcd's error for a rejection.
 
@@ -50,14 +44,13 @@ class Store:
 
     Args:
         node: runs a key-value machine; may stop and start meanwhile.
+        commands: proposes the commands.
+        feed: hands the store's changes to the watchers.
+        space: has the quota, the alarms and the node's member id.
     """
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
-        self.commands = Commands(node)
-        self.feed = Feed(node)
-        self.space = Space(node)
-        self.member_id = 0
+    def __init__(self, node: Node, commands: Commands, feed: Feed, space: Space) -> None:
+        self.node, self.commands, self.feed, self.space = node, commands, feed, space
         self._answer = pb.PutResponse()
         """A response with only a header, which `encoded_header` reuses.
 
@@ -71,7 +64,7 @@ class Store:
 
     def _fill(self, header: Any, revision: int) -> Any:
         header.cluster_id = self.node.cluster_id
-        header.member_id = self.member_id
+        header.member_id = self.space.member_id
         header.revision = revision
         header.raft_term = self.node.last_applied.term or 1
         return header

@@ -7,11 +7,10 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
-import attrs
-
 from dengine_sm._serving.feed import Watcher
 from dengine_sm.errors import RevisionError
 from dengine_sm.etcd._errors import refusal, rejection
+from dengine_sm.etcd._kv import key_value
 from dengine_sm.etcd._store import Store
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event
@@ -54,9 +53,16 @@ class _Watch(Watcher):
         self._format = self._format, self.revision
 
     def encode(self, event: Event) -> bytes:
-        if event.revision == self._compacted:
-            event = attrs.evolve(event, previous=None)
-        return super().encode(event)
+        """Return a change as the field `events` of etcd's WatchResponse."""
+        if event.entry is None:
+            kind, kv = 1, pb.KeyValue(key=event.key, mod_revision=event.revision)
+        else:
+            kind, kv = 0, key_value(event.entry)
+        with_previous = self.with_previous and event.revision != self._compacted
+        previous = key_value(event.previous) if with_previous else None
+        change = pb.Event(type=kind, kv=kv, prev_kv=previous)
+        encoded: bytes = pb.WatchResponse(events=[change]).SerializeToString()
+        return encoded
 
 
 class WatchStream:

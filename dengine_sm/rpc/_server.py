@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Self
 
 import attrs
@@ -72,7 +72,9 @@ class ServerConnection(Connection[Request]):
         if type(call) is WebCall:
             call.run(call.answer(server.web))
         else:
-            call.start(server.unary.get(headers.path), server.streaming.get(headers.path))
+            if (path := headers.path) not in server.unary and path not in server.streaming:
+                server.on_unknown()
+            call.start(server.unary.get(path), server.streaming.get(path))
             if ended and not call.is_closed:
                 call.end_received()
 
@@ -116,6 +118,7 @@ class Server:
         unary: handlers of calls with one request and one answer, by `/package.Service/Method`.
         streaming: handlers of the other calls.
         address: `HOST:PORT`; port 0 takes any free one. Or `unix:/PATH` of a new socket file.
+        on_unknown: called before a call without a handler is refused. It may still add the handler.
         web: answers HTTP requests that are not gRPC, on the same port.
         ssl_context: enables TLS. The server sets the context's ALPN protocols.
         limits: what clients may use.
@@ -127,12 +130,14 @@ class Server:
         streaming: Mapping[str, StreamHandler] | None = None,
         *,
         address: str = "127.0.0.1:0",
+        on_unknown: Callable[[], object] = lambda: None,
         web: WebHandler = not_found,
         ssl_context: ssl.SSLContext | None = None,
         limits: Limits | None = None,
     ) -> None:
         self.unary = unary
         self.streaming = streaming or {}
+        self.on_unknown = on_unknown
         self.web = web
         self.address = address
         """The server's address. Once the server listens, `HOST:PORT` has the real port."""

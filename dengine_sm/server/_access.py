@@ -11,16 +11,16 @@ import os
 import re
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from functools import cache
 from typing import Any
 from weakref import WeakValueDictionary
 
 import attrs
 
 from dengine_sm._base.codec import decode_any
+from dengine_sm._serving.requests import no_rights
 from dengine_sm.config import ServerSection, is_loopback
 from dengine_sm.errors import ConfigError, DEngineError
-from dengine_sm.etcd._access import NEEDED as NEEDED_BY_ETCD
-from dengine_sm.etcd._access import no_rights
 from dengine_sm.kv import (
     Compact,
     Configure,
@@ -153,7 +153,6 @@ def _of_watch(request: Any) -> Iterable[Right]:
 
 
 _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
-    **NEEDED_BY_ETCD,
     "/d_engine.client.RaftClientService/HandleClientWrite": _of_write,
     "/d_engine.client.RaftClientService/HandleClientRead": _of_keys,
     "/d_engine.client.RaftClientService/HandleClientScan": _of_prefix,
@@ -171,11 +170,18 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/dengine_sm.v1.NodeService/Status": no_rights,
     "/dengine_sm.v1.NodeService/Metrics": no_rights,
 }
-"""For each method's path, a function that returns the rights that a request needs.
-
-Methods that are not listed need the role `root`.
-"""
+"""For the paths of the server's own methods, a function that returns the rights for a request."""
 _LOGIN = "/etcdserverpb.Auth/Authenticate"
+
+
+@cache
+def _rights_for(path: str) -> Callable[[Any], Iterable[Right]]:
+    """Return the function that lists a request's rights. An unlisted method needs `root`."""
+    if path in _NEEDED:
+        return _NEEDED[path]
+    from dengine_sm.etcd._access import NEEDED
+
+    return NEEDED.get(path, lambda _: [_ROOT])
 
 
 def _require(login: Login, rights: Iterable[Right]) -> set[Right]:
@@ -359,7 +365,7 @@ class Access:
             # Check it as a custom machine's query, although its bytes may look like a `Machine`'s
             # call.
             path = path.replace("WatchQuery", "Query")
-        leased = _require(login, _NEEDED[path](request) if path in _NEEDED else [_ROOT])
+        leased = _require(login, _rights_for(path)(request))
         return self._check_leased(login, leased) if leased else None
 
     async def _check_leased(self, login: Login, rights: Iterable[Right]) -> None:

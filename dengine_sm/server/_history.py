@@ -9,7 +9,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from dengine_sm._admin import purge as erasing
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.threads import Worker, in_thread
@@ -26,6 +25,8 @@ from dengine_sm.rpc import RpcError, Status
 
 async def purge(node: Node) -> node_pb.PurgeResponse:
     """Answer the call `Purge`: erase the history, and name the files that no purge deletes."""
+    from dengine_sm._admin import purge as erasing  # it loads the key-value machine
+
     try:
         index = await erasing.purge(node)
     except ConfigError as exc:

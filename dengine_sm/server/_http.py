@@ -1,8 +1,9 @@
-"""What the HTTP routes of all machines share: their limits, and their errors as JSON."""
+"""What the HTTP routes of all machines share: their limits and counts, and their errors as JSON."""
 
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 
 import attrs
@@ -31,6 +32,25 @@ JSON = {
 ASKS_FOR_LOGIN = {"www-authenticate": 'Basic realm="dengine-sm", charset="UTF-8"'}
 
 logger = logging.getLogger("dengine_sm.server")
+
+
+@attrs.define
+class Counts:
+    """Counts the started and the ended calls of one method, for the metrics."""
+
+    started: int = 0
+    handled: defaultdict[str, int] = attrs.field(factory=lambda: defaultdict(int, OK=0))
+    """The number of ended calls, by the name of their gRPC status."""
+
+
+@attrs.define
+class Traffic:
+    """What a server counts of its gRPC calls."""
+
+    calls: dict[tuple[str, str, str], Counts] = attrs.field(factory=dict)
+    """The counts of each method, by a key like `("unary", "dengine_sm.v1.NodeService", "Scan")`."""
+    received_bytes: int = 0
+    sent_bytes: int = 0
 
 
 class HttpError(Exception):

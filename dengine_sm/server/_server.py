@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext
-from functools import partial
+from functools import cache, partial
 from typing import Any, Self
 
 from google.protobuf.message import DecodeError
@@ -16,6 +16,10 @@ from google.protobuf.message_factory import GetMessageClass
 from dengine_sm import rpc
 from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.deprecation import old_parameters
+from dengine_sm._serving.commands import Commands
+from dengine_sm._serving.feed import Feed
+from dengine_sm._serving.quota import Space, number_of
+from dengine_sm._serving.requests import check_again
 from dengine_sm.api import client_pb2, cluster_pb2, node_pb2
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import (
@@ -27,25 +31,22 @@ from dengine_sm.errors import (
     ServerError,
     UnsupportedError,
 )
-from dengine_sm.etcd import SERVICES as ETCD_SERVICES
-from dengine_sm.etcd import Etcd, Gateway
-from dengine_sm.etcd import refusal as refusal_of_etcd
-from dengine_sm.etcd._access import check_again
 from dengine_sm.node import CutOffError, Node
 from dengine_sm.rpc import Call, Later, RpcError, Status
 from dengine_sm.server._access import Access, refuse_foreign
 from dengine_sm.server._calls import Calls, InvalidRequestError
+from dengine_sm.server._http import Counts, Traffic
 from dengine_sm.server._machine import MachinePages
-from dengine_sm.server._monitoring import Counts, Monitoring, Traffic
-from dengine_sm.server._standard import Health, Reflection, service
+from dengine_sm.server._monitoring import Monitoring
 
 _OWN_SERVICES = (
     client_pb2.DESCRIPTOR.services_by_name["RaftClientService"],
     cluster_pb2.DESCRIPTOR.services_by_name["ClusterManagementService"],
     node_pb2.DESCRIPTOR.services_by_name["NodeService"],
 )
-_SERVICES = (*_OWN_SERVICES, *ETCD_SERVICES)
 _OWN_PATHS = tuple(f"/{one.full_name}/" for one in _OWN_SERVICES)
+_NEED_ETCD = ("/v3", "/version", "/health", "/metrics")
+"""The beginnings of the HTTP paths that need etcd's API. The metrics list all of its methods."""
 _CUT_OFF = "this node is cut off from the log"
 """The status message of a node without its log. `Client` recognises this exact text.
 
@@ -102,16 +103,15 @@ class NodeServer:
         self._advertise = advertise or ""
         self._max_request_bytes = max_request_bytes
         self._max_answer_bytes = max_answer_bytes
+        self._max_range_bytes = max_range_bytes
         self._access = access or Access(ServerSection(), node)
         self._following: asyncio.Task[None] | None = None
         self._traffic = Traffic()
         self._monitoring = Monitoring(node, self._traffic)
-        self._etcd = Etcd(
-            node, self._access, max_answer_bytes, self._wait_for_room, max_range_bytes
-        )
-        self._calls = Calls(
-            node, self._etcd.commands, self._etcd.feed, self._etcd.space, max_answer_bytes
-        )
+        self._commands, self._feed, self._space = Commands(node), Feed(node), Space(node)
+        self._calls = Calls(node, self._commands, self._feed, self._space, max_answer_bytes)
+        self._unary: dict[str, rpc.Handler] = {}
+        self._streaming: dict[str, rpc.StreamHandler] = {}
         self._server: rpc.Server | None = None
 
     async def __aenter__(self) -> Self:
@@ -129,29 +129,24 @@ class NodeServer:
         """
         size = self._max_request_bytes
         most_bytes = max(32 << 20, 4 * size)  # the limit of one client's unanswered requests
-        health = Health(self._monitoring.is_ready, [one.full_name for one in _SERVICES])
-        health_service = service("grpc.health.v1.Health")
-        reflection = Reflection([*_SERVICES, health_service])
-        unary, streaming = self._handlers()
-        access, space = self._access, self._etcd.space
-        others = access.guard(self._monitoring)
+        access, others = self._access, self._access.guard(self._monitoring)
         pages = MachinePages(
-            self._node, access, space, self._traffic, self._max_answer_bytes, others
+            self._node, access, self._space, self._traffic, self._max_answer_bytes, others
         )
+        self._unary, self._streaming = {}, {}
+        self._add_handlers(_OWN_SERVICES, self._calls)
+        load_others = cache(partial(self._add_other_services, pages))
+
+        def web(method: str, path: str, headers: Any, body: bytes) -> Any:
+            handler = load_others() if path.startswith(_NEED_ETCD) else pages
+            return handler(method, path, headers, body)
+
         server = rpc.Server(
-            {**unary, "/grpc.health.v1.Health/Check": health.check},
-            {
-                **streaming,
-                "/grpc.health.v1.Health/Watch": health.watch,
-                "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": reflection.info,
-                "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": reflection.info,
-            },
+            self._unary,
+            self._streaming,
             address=self.address,
-            web=refuse_foreign(
-                Gateway(unary, streaming, self._monitoring.is_ready, space, pages),
-                self.address,
-                self._advertise,
-            ),
+            on_unknown=load_others,
+            web=refuse_foreign(web, self.address, self._advertise),
             ssl_context=access.ssl_context,
             limits=rpc.Limits(
                 message_bytes=size,
@@ -165,14 +160,14 @@ class NodeServer:
         self._following = asyncio.create_task(access.follow_files())
         self.address = server.address
         self._calls.address = self._advertise or _reachable(self.address)
-        self._etcd.announce(self._calls.address, is_encrypted=access.ssl_context is not None)
+        self._space.member_id = number_of(self._calls.address)
         self._node.announce(self._calls.address)
 
     async def stop(self, grace_s: float = 5.0) -> None:
         """Refuse new calls, let those under way finish, then cancel them; may be repeated."""
         server, self._server = self._server, None
         if server is not None:
-            self._etcd.feed.close()
+            self._feed.close()
             await server.stop(grace_s)
         if self._following is not None:
             self._following.cancel()
@@ -181,20 +176,35 @@ class NodeServer:
         if self._server is not None:
             await self._server.wait_for_room()
 
-    def _handlers(self) -> tuple[dict[str, rpc.Handler], dict[str, rpc.StreamHandler]]:
-        """Return the handlers of the unary calls and of the streaming calls, each by path."""
-        unary: dict[str, rpc.Handler] = {}
-        streaming: dict[str, rpc.StreamHandler] = {}
-        for one in _SERVICES:
-            calls = self._calls if one in _OWN_SERVICES else self._etcd
-            for method in one.methods:
-                path = f"/{one.full_name}/{method.name}"
-                if run := getattr(calls, method.name, None):
-                    if method.client_streaming or method.server_streaming:
-                        streaming[path] = self._stream_handler(path, method, run)
-                    else:
-                        unary[path] = self._handler(path, method, run)
-        return unary, streaming
+    def _add_other_services(self, pages: rpc.WebHandler) -> rpc.WebHandler:
+        """Add the handlers of etcd's services and of gRPC's own, and return etcd's HTTP gateway.
+
+        Most servers never get such a call, so these services are imported at the first one. The
+        gateway passes the paths that are not etcd's on to `pages`.
+        """
+        from dengine_sm.etcd import SERVICES, Etcd, Gateway
+        from dengine_sm.etcd._store import Store
+        from dengine_sm.server._standard import standard_handlers
+
+        access, is_ready = self._access, self._monitoring.is_ready
+        store = Store(self._node, self._commands, self._feed, self._space)
+        url = f"{'https' if access.ssl_context else 'http'}://{self._calls.address}"
+        limits = self._max_answer_bytes, self._wait_for_room, self._max_range_bytes
+        unary, streaming = standard_handlers(is_ready, [*_OWN_SERVICES, *SERVICES])
+        self._unary |= unary
+        self._streaming |= streaming
+        self._add_handlers(SERVICES, Etcd(store, url, access, *limits))
+        return Gateway(self._unary, self._streaming, is_ready, self._space, pages)
+
+    def _add_handlers(self, services: Iterable[Any], calls: object) -> None:
+        """Add a handler for each method of the services that `calls` implements."""
+        for method in (method for one in services for method in one.methods):
+            path = f"/{method.containing_service.full_name}/{method.name}"
+            if run := getattr(calls, method.name, None):
+                if method.client_streaming or method.server_streaming:
+                    self._streaming[path] = self._stream_handler(path, method, run)
+                else:
+                    self._unary[path] = self._handler(path, method, run)
 
     def _count(self, method: Any) -> Counts:
         """Return the counters of a method's calls, and register them for the metrics."""
@@ -270,7 +280,7 @@ class NodeServer:
             return response
 
         def refuse(error: Exception) -> RpcError:
-            self._etcd.space.note(error)
+            self._space.note(error)
             refusal = refusal_for(path, error)
             counted.handled[refusal.status.name] += 1
             return refusal
@@ -409,8 +419,11 @@ def refusal_for(path: str, error: Exception) -> RpcError:
     INVALID_ARGUMENT and FAILED_PRECONDITION say that nothing was committed. These and UNAVAILABLE
     are the statuses whose text d-engine's client shows.
     """
-    if not path.startswith(_OWN_PATHS) and (refusal := refusal_of_etcd(error)):
-        return refusal
+    if not path.startswith(_OWN_PATHS):
+        from dengine_sm.etcd import refusal
+
+        if of_etcd := refusal(error):
+            return of_etcd
     match error:
         case RpcError():
             return error

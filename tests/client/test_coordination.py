@@ -159,7 +159,7 @@ async def test_a_holder_without_a_server_knows_first_that_its_lock_is_lost(
 
 def watched(server: NodeServer) -> list[bytes]:
     """Return the key or prefix of each watch that has caught up with the store."""
-    feed = server._etcd.feed
+    feed = server._feed
     watchers = chain(feed._of_ranges, *feed._of_keys.values())
     return sorted(one.key for one in watchers if not one.is_behind)
 

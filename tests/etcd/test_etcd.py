@@ -298,7 +298,7 @@ async def test_the_gateway_tells_changes_until_the_client_leaves(
 
         writer.close()
 
-        feed = server._etcd._store.feed
+        feed = server._feed
         await until_async(lambda: not feed._users)
     assert caplog.text == ""
 

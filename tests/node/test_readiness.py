@@ -16,7 +16,8 @@ from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.node import _readiness
 from dengine_sm.node._internal import core_of
-from dengine_sm.server._monitoring import Monitoring, Traffic
+from dengine_sm.server._http import Traffic
+from dengine_sm.server._monitoring import Monitoring
 
 CATCHING_UP = "commands wait: the state machine is busy, and has not caught up with the log"
 NO_ANSWER = "commands are not committed now: the log does not answer"

@@ -129,9 +129,8 @@ async def test_routes_and_fields_are_kept(tmp_path):
     config = NodeConfig(NodeSection(data_dir=tmp_path))
     async with NodeBuilder(config).build() as node, NodeServer(node) as server:
         described = await asyncio.to_thread(routes, server.address)
-        unary, streaming = server._handlers()
 
-    handled = {*unary, *streaming, "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"}
+    handled = {*server._unary, *server._streaming}
     served = {path: route for path, route in described.items() if path in handled}
     for release in RELEASES:
         assert [*breaks(release, "routes", served)] == [], release

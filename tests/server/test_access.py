@@ -40,7 +40,7 @@ from dengine_sm.application._containers.layout import SESSIONS
 from dengine_sm.application._runtime.effects import Effect
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd.messages import pb
+from dengine_sm.etcd.messages import SERVICES, pb
 from dengine_sm.kv import (
     Compact,
     Compare,
@@ -60,7 +60,7 @@ from dengine_sm.kv import (
 )
 from dengine_sm.rpc import Channel, RpcError, Status
 from dengine_sm.server import Access, NodeServer
-from dengine_sm.server._server import _OWN_SERVICES, _SERVICES
+from dengine_sm.server._server import _OWN_SERVICES
 from dengine_sm.users import (
     ROOT,
     WRITE,
@@ -224,7 +224,7 @@ CALLS: list[tuple[str, dict[str, Any], bool]] = [
 async def test_roles_hold_for_keys_and_prefixes(node: Node, address: str) -> None:
     request_types = {
         f"/{service.full_name}/{one.name}": GetMessageClass(one.input_type)
-        for service in _SERVICES
+        for service in (*_OWN_SERVICES, *SERVICES)
         for one in service.methods
     }
 

@@ -25,7 +25,8 @@ from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown, StorageErr
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.server import NodeServer
 from dengine_sm.server._access import Access
-from dengine_sm.server._monitoring import Counts, Monitoring, Traffic
+from dengine_sm.server._http import Counts, Traffic
+from dengine_sm.server._monitoring import Monitoring
 
 PUT = encode_command(Put(b"a", b"1"))
 
@@ -188,6 +189,14 @@ async def test_probes_may_have_a_query_and_need_no_login(tmp_path: Path) -> None
             for path, expected in {"/health": 200, "/livez": 200, "/status": 401}.items():
                 status, _ = await get(port, f"{path}?exclude=NOSPACE&serializable=true")
                 assert status == expected
+
+
+async def test_the_metrics_list_the_methods_of_etcd_before_their_first_call(tmp_path: Path) -> None:
+    async with node_on(tmp_path) as node, NodeServer(node) as server:
+        _, text = await get(int(server.address.rpartition(":")[2]), "/metrics")
+
+    labels = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
+    assert f"grpc_server_started_total{{{labels}}} 0.0" in text
 
 
 async def test_other_requests_are_told_what_there_is(tmp_path: Path) -> None:

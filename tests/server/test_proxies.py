@@ -64,7 +64,7 @@ async def test_a_watch_outlives_a_bad_gateway(tmp_path, monkeypatch):
     ):
         await client.put(b"k", b"1")
         await anext(events)
-        server._etcd.feed.close()  # ends the stream, as a restart does
+        server._feed.close()  # ends the stream, as a restart does
         await client.put(b"k", b"2")
         statuses.append(502)
 

@@ -34,11 +34,12 @@ from dengine_sm.application import Application
 from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
+from dengine_sm.etcd import SERVICES
 from dengine_sm.etcd._gateway import _methods
 from dengine_sm.kv import CompareAndSwap, Delete, Put, decode_command, encode_command
 from dengine_sm.rpc import Channel, RpcError, Status
 from dengine_sm.server import NodeServer, _http
-from dengine_sm.server._server import _SERVICES
+from dengine_sm.server._server import _OWN_SERVICES
 from dengine_sm.snapshots import checksum_of
 
 
@@ -216,7 +217,7 @@ async def test_grpc_routes(served):
     name, address = served
     wrong = {}
     async with Channel(address) as channel:
-        for method in (one for service in _SERVICES for one in service.methods):
+        for method in (one for service in (*_OWN_SERVICES, *SERVICES) for one in service.methods):
             if method.name in NEVER_SERVED.split():
                 continue
             if name not in ROUTES[method.name][0]:

@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from dengine_sm.api import read_descriptors
-from dengine_sm.rpc import Call, RpcError, Status
+from dengine_sm.rpc import Call, Handler, RpcError, Status, StreamHandler
 
 _WATCH_S = 1.0
 
@@ -21,6 +21,19 @@ def service(name: str) -> Any:
     """Return the descriptor of `grpc.health.v1.Health` or `grpc.reflection.v1.ServerReflection`."""
     pool, _ = read_descriptors(__name__, "standard.binpb")
     return pool.FindServiceByName(name)
+
+
+def standard_handlers(
+    is_ready: Callable[[], Awaitable[bool]], services: Sequence[Any]
+) -> tuple[dict[str, Handler], dict[str, StreamHandler]]:
+    """Return the unary and the streaming handlers by path, for a server with these services."""
+    health = Health(is_ready, [one.full_name for one in services])
+    reflection = Reflection([*services, service("grpc.health.v1.Health")])
+    return {"/grpc.health.v1.Health/Check": health.check}, {
+        "/grpc.health.v1.Health/Watch": health.watch,
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": reflection.info,
+        "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": reflection.info,
+    }
 
 
 def _parse(kind: Any, data: bytes) -> Any:

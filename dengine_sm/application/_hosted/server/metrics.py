@@ -13,7 +13,7 @@ from dengine_sm.application._runtime.call_metrics import OUTCOMES, CallMetrics, 
 from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.node import Node
 from dengine_sm.node._internal import machine_of
-from dengine_sm.server._monitoring import buckets_of
+from dengine_sm.server._metrics import buckets_of
 
 
 def count_queries(node: Node, request: node_pb.ReportQueriesRequest) -> None:

@@ -1,0 +1,178 @@
+"""The metrics of a node and its server, in the text format of Prometheus."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import accumulate
+from typing import Any
+
+import attrs
+from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
+
+from dengine_sm._base.histogram import BOUNDS_S, Durations
+from dengine_sm._base.version import VERSION
+from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
+from dengine_sm.rpc import Status
+from dengine_sm.server._http import Traffic
+from dengine_sm.server._part import part_of
+
+
+@attrs.frozen(eq=False)
+class _Families:
+    """A Prometheus collector that returns a fixed list of metrics."""
+
+    families: list[Metric]
+
+    def collect(self) -> Iterable[Metric]:
+        return self.families
+
+
+def node_families(node: Node, is_ready: bool, machine: Mapping[str, Any] | None) -> list[Metric]:
+    """Return a node's own metrics. `machine` is the result of `Node.describe_machine`."""
+    part = part_of(node)
+    return [*_node_metrics(node, is_ready), *_tasks(machine), *(part.metrics(node) if part else ())]
+
+
+def metrics_text(families: list[Metric], traffic: Traffic | None) -> bytes:
+    """Encode metrics. With `traffic`, add the metrics of the process and of the server."""
+    if traffic is None:
+        return generate_latest(_Families(families))
+    ProcessCollector(registry=(registry := CollectorRegistry()))
+    GCCollector(registry=registry)
+    registry.register(_Families([*families, *_calls(traffic)]))
+    return generate_latest(registry)
+
+
+def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
+    status, counted = node.status(), node.statistics()
+    yield InfoMetricFamily(
+        "dengine_sm",
+        "Always 1; its labels describe the node.",
+        {"name": status.name, "backend": status.backend, "version": VERSION},
+    )
+    gauges = {
+        "dengine_sm_up": ("Whether the node answers.", 1),
+        "etcd_server_has_leader": ("1 while the node can commit, otherwise 0.", is_ready),
+        "dengine_sm_cut_off": (
+            "1 while the node cannot reach its shared log.",
+            bool(status.outage),
+        ),
+        "dengine_sm_diverged": (
+            "1 while the replicas' snapshots differ, and until a restart once a custom state "
+            "machine has answered differently than on another host or before a replay.",
+            bool(status.divergence or status.replay_difference),
+        ),
+        "etcd_server_proposals_committed_total": (
+            "Index of the newest committed entry.",
+            status.commit_index,
+        ),
+        "etcd_server_proposals_applied_total": (
+            "Index of the last entry applied.",
+            status.last_applied.index,
+        ),
+        "etcd_server_proposals_pending": ("Commands without a result yet.", counted.pending),
+        "dengine_sm_log_replay_bytes": (
+            "Size of the log after the newest snapshot.",
+            counted.replay_bytes,
+        ),
+        "dengine_sm_log_used_ratio": (
+            "Part of its limit that a shared log's store has used; 0 if no limit is known.",
+            space.used_ratio if (space := core_of(node).snapshotter.purger.space) else 0,
+        ),
+        "etcd_mvcc_db_total_size_in_bytes": ("Size of the stored state.", node.state_bytes()),
+        "dengine_sm_free_bytes": ("Free disk space for the data directory.", counted.free_bytes),
+        "dengine_sm_snapshot_bytes": ("Size of the newest snapshot.", counted.snapshot_bytes),
+        "dengine_sm_snapshot_timestamp_seconds": (
+            "When the newest snapshot was taken.",
+            counted.snapshot_time,
+        ),
+    }
+    if backup := status.backup:
+        gauges |= {
+            "dengine_sm_backup_shipped_index": (
+                "Log index that a restore reaches.",
+                backup.shipped_index,
+            ),
+            "dengine_sm_backup_lag_seconds": (
+                "Age of the oldest commit that the backup does not have yet.",
+                backup.lag_s,
+            ),
+            "dengine_sm_backup_lag_entries": (
+                "Number of entries that the backup does not have yet.",
+                backup.lag_entries,
+            ),
+            "dengine_sm_backup_failing": ("1 while the backup has an error.", bool(backup.error)),
+        }
+    if quota := node.config.server.quota_bytes:  # omit a quota of 0: alerts divide by it
+        gauges["etcd_server_quota_backend_bytes"] = ("Quota of the stored state.", quota)
+    for name, (text, value) in gauges.items():
+        yield GaugeMetricFamily(name, text, value)
+    yield CounterMetricFamily(
+        "etcd_server_proposals_failed", "Commands that ended with an error.", counted.failed
+    )
+    yield _histogram(
+        "dengine_sm_command_duration_seconds",
+        "Time from the proposal of a command to its result, for any kind of state machine.",
+        counted.commands,
+    )
+    if counted.syncs is not None:
+        name = "etcd_disk_wal_fsync_duration_seconds"
+        yield _histogram(name, "Duration of the syncs of the log.", counted.syncs)
+
+
+def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
+    if machine is not None and "error" not in machine:
+        tasks = machine.get("tasks", {})
+        texts = {
+            "pending": "Tasks that have not succeeded yet, in any state.",
+            "failing": "Tasks in any state but pending.",
+        }
+        for name, text in texts.items():
+            yield GaugeMetricFamily(f"dengine_sm_tasks_{name}", text, tasks.get(name, 0))
+        for kind, states in {
+            "tasks": ("pending", "failing", "failed", "parked"),
+            "timers": ("pending", "failed", "parked"),
+        }.items():
+            counts = machine.get(kind, {}).get("states", {})
+            text = f"The {kind} in each state, as 'dengine-sm {kind} list' shows them."
+            gauge = GaugeMetricFamily(f"dengine_sm_{kind}", text, labels=["state"])
+            for state in states:
+                gauge.add_metric([state], counts.get(state, 0))
+            gauge.add_metric(["waiting_for_code"], machine.get(kind, {}).get("waiting_count", 0))
+            yield gauge
+
+
+def _histogram(name: str, text: str, durations: Durations) -> Metric:
+    buckets = buckets_of(durations.counts)
+    return HistogramMetricFamily(name, text, buckets=buckets, sum_value=durations.sum_s)
+
+
+def buckets_of(counts: list[int]) -> list[tuple[str, float]]:
+    """Return the counts of `Durations` as the cumulative buckets of Prometheus."""
+    return list(zip([*map(str, BOUNDS_S), "+Inf"], accumulate(counts), strict=True))
+
+
+def _calls(traffic: Traffic) -> Iterator[Metric]:
+    labels = ["grpc_type", "grpc_service", "grpc_method"]
+    started = CounterMetricFamily("grpc_server_started", "gRPC calls that began.", labels=labels)
+    labels = [*labels, "grpc_code"]
+    handled = CounterMetricFamily("grpc_server_handled", "gRPC calls that ended.", labels=labels)
+    for names, counts in traffic.calls.items():
+        started.add_metric(names, counts.started)
+        for code, count in counts.handled.items():
+            handled.add_metric([*names, Status[code].go_name], count)
+    yield started
+    yield handled
+    prefix = "etcd_network_client_grpc"
+    yield CounterMetricFamily(
+        f"{prefix}_received_bytes", "Bytes received from gRPC clients.", traffic.received_bytes
+    )
+    yield CounterMetricFamily(
+        f"{prefix}_sent_bytes", "Bytes sent to gRPC clients.", traffic.sent_bytes
+    )
