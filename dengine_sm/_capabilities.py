@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol
 
 from dengine_sm._base.signatures import (
     ONLY_A_STUB,
@@ -38,40 +38,27 @@ from dengine_sm.contract import (
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import UnsupportedError
 
-if TYPE_CHECKING:
-    from dengine_sm.kv import (
-        Event,
-        KeyValue,
-        Lease,
-        Range,
-        RangeAnswer,
-        Transaction,
-        TransactionAnswer,
-    )
-
+_Events = tuple[int, list[Any]]
 _PUBLIC_READS = ("get", "scan_prefix", "handle_query", "query")
 _OPERATIONS = ("open_evaluator", *methods_of(SupportsOperations))
 
 
 class _SupportsRevisions(Protocol):
-    """A machine with etcd's model; `KeyValueStateMachine` documents each method."""
+    """A machine with etcd's model; `KeyValueStateMachine` documents each method.
 
-    def range(self, request: Range, max_bytes: int | None) -> RangeAnswer: ...
-    def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None: ...
+    The requests and answers are classes of `dengine_sm.kv`, which the kernel only passes on.
+    """
+
+    def range(self, request: Any, max_bytes: int | None) -> Any: ...
+    def entry_at_once(self, key: bytes) -> tuple[int, Any] | None: ...
     def revisions(self) -> tuple[int, int]: ...
-    def events(self, revision: int, key: bytes, end: bytes) -> tuple[int, list[Event]]: ...
-    def range_page(self, request: Range, max_bytes: int) -> RangeAnswer: ...
-    def read_transaction(
-        self, transaction: Transaction, max_bytes: int
-    ) -> TransactionAnswer | None: ...
-    def events_at_once(
-        self, revision: int, key: bytes, end: bytes
-    ) -> tuple[int, list[Event]] | None: ...
-    def events_page(
-        self, revision: int, key: bytes, end: bytes, max_bytes: int
-    ) -> tuple[int, list[Event]]: ...
+    def events(self, revision: int, key: bytes, end: bytes) -> _Events: ...
+    def range_page(self, request: Any, max_bytes: int) -> Any: ...
+    def read_transaction(self, transaction: Any, max_bytes: int) -> Any: ...
+    def events_at_once(self, revision: int, key: bytes, end: bytes) -> _Events | None: ...
+    def events_page(self, revision: int, key: bytes, end: bytes, max_bytes: int) -> _Events: ...
     def leases(self) -> list[int]: ...
-    def lease(self, lease: int) -> Lease | None: ...
+    def lease(self, lease: int) -> Any: ...
 
 
 class Renewals(Protocol):

@@ -48,21 +48,21 @@ from dengine_sm.kv import (
 from dengine_sm.kv._commands import Operation
 from dengine_sm.rpc._unix import path_in
 
-# Methods import these when they need them, so that a client of keys and values starts fast.
+# These modules are imported when a method needs them, so that a small client starts fast.
 if TYPE_CHECKING:
-    import dengine_sm
-    import dengine_sm.client.watch
     from dengine_sm import application
     from dengine_sm.client import coordination
-    from dengine_sm.node._session import SessionPool
+    from dengine_sm.client import watch as watches
+    from dengine_sm.node import _session as sessions
 else:
     application = LazyModule("dengine_sm.application")
     coordination = LazyModule("dengine_sm.client.coordination")
-    dengine_sm = LazyModule("dengine_sm")
+    sessions = LazyModule("dengine_sm.node._session")
+    watches = LazyModule("dengine_sm.client.watch")
 
 P = ParamSpec("P")
 R = TypeVar("R")
-M = TypeVar("M", bound="dengine_sm.Part")
+M = TypeVar("M", bound="application.Part")
 
 SERVICE = "/dengine_sm.v1.NodeService/"
 _CLOSE_S = 1.0
@@ -133,7 +133,7 @@ class Client:
             for consistency in _CONSISTENCY
             for is_single in (False, True)
         }
-        self._sessions: SessionPool | None = None
+        self._sessions: sessions.SessionPool | None = None
 
     async def __aenter__(self) -> Self:
         self.servers.open()
@@ -280,7 +280,7 @@ class Client:
 
     def watch(
         self, key: bytes | None = None, *, prefix: bytes | None = None, start_revision: int = 0
-    ) -> dengine_sm.client.watch.Changes[Event]:
+    ) -> watches.Changes[Event]:
         """Yield every change of a key, or of all keys with a prefix: once, and in order.
 
         When the connection breaks, or the node is cut off from its log, it resumes at any server.
@@ -297,13 +297,11 @@ class Client:
             RevisionError: the history does not reach back so far.
             ClientError: refused, or no server answered the first time.
         """
-        from dengine_sm.client.watch import watch
-
         if (key is None) == (prefix is None):
             raise TypeError("expected a key or a prefix")
         if not isinstance(given := prefix if key is None else key, bytes):
             raise TypeError(f"expected a key or a prefix as bytes, observed {given!r:.80}")
-        return watch(self.servers, key, prefix, start_revision)
+        return watches.watch(self.servers, key, prefix, start_revision)
 
     def lease(self, *, ttl: int = 10) -> coordination.Lease:
         """Return a lease, to use in `async with`: keys that are put with it end with it.
@@ -311,9 +309,7 @@ class Client:
         Args:
             ttl: seconds, at least 2, after which it ends when the client is gone.
         """
-        from dengine_sm.client.coordination import Lease
-
-        return Lease(self.servers, ttl)
+        return coordination.Lease(self.servers, ttl)
 
     def lock(self, name: str, *, ttl: int = 10, wait_s: float | None = None) -> coordination.Lock:
         """Return a lock, to use in `async with`; `ttl` is as for `lease`.
@@ -321,15 +317,11 @@ class Client:
         After `wait_s` seconds, it gives up with a `ClientError` whose code is `TAKEN`; with 0, it
         does so at once if the lock is not free.
         """
-        from dengine_sm.client.coordination import Lock
-
-        return Lock(self.servers, name, ttl, wait_s=wait_s)
+        return coordination.Lock(self.servers, name, ttl, wait_s=wait_s)
 
     def election(self, name: str, *, ttl: int = 10) -> coordination.Election:
         """Return an election, to campaign in or to observe; `ttl` is as for `lease`."""
-        from dengine_sm.client.coordination import Election
-
-        return Election(self.servers, name, ttl)
+        return coordination.Election(self.servers, name, ttl)
 
     # Commands of any state machine
 
@@ -394,11 +386,9 @@ class Client:
         with spans.of_call(call, "caller"):
             return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
 
-    def once(self, key: str) -> dengine_sm.Once:
+    def once(self, key: str) -> sessions.Once:
         """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
-        from dengine_sm.node._session import Once
-
-        return Once(key, self._propose, timeout_s=self.servers.timeout_s)
+        return sessions.Once(key, self._propose, timeout_s=self.servers.timeout_s)
 
     @watched_call
     async def query(
@@ -427,7 +417,7 @@ class Client:
 
     def watch_query(
         self, call: application.Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> dengine_sm.client.watch.Changes[R]:
+    ) -> watches.Changes[R]:
         """Yield what a query of a `Machine` returns, and again whenever that has changed.
 
         Results in between may be skipped. Once it has begun, it continues at any server after a
@@ -438,11 +428,10 @@ class Client:
             ClientError: refused, or no server answered the first time.
         """
         from dengine_sm.application import Query, require, result_of
-        from dengine_sm.client.watch import watch_query
 
         require(Query, call)
-        query = call.to_bytes(args, kwargs)
-        return watch_query(self.servers, query, lambda one: result_of(call, apply_result(one)))
+        query, servers = call.to_bytes(args, kwargs), self.servers
+        return watches.watch_query(servers, query, lambda one: result_of(call, apply_result(one)))
 
     async def call(self, name: str, *arguments: str, only_query: bool = False) -> str:
         """Run a command or query of an application by name, with texts; return JSON.
@@ -458,17 +447,14 @@ class Client:
         response = await self._call(request, node_pb.CallMachineResponse, writes=not only_query)
         return str(response.text)
 
-    async def open_session(self, *, timeout_s: float | None = None) -> dengine_sm.Session:
+    async def open_session(self, *, timeout_s: float | None = None) -> sessions.Session:
         """Open a session, in which no command is executed twice; see `open_session`."""
-        from dengine_sm.node._session import session_for
-
         limit_s = timeout_s or self.servers.timeout_s
-        return await session_for(self._propose, self._propose_envelope, limit_s)
+        return await sessions.session_for(self._propose, self._propose_envelope, limit_s)
 
     async def _propose_envelope(self, envelope: bytes) -> ApplyResult:
         from dengine_sm.log._envelopes import Envelope
         from dengine_sm.node._commands.session_table import Refusal
-        from dengine_sm.node._session import IS_CUSTOM
 
         session_id, sequence, command = Envelope(envelope).unwrap()
         request = node_pb.ApplyInSessionRequest(
@@ -481,8 +467,8 @@ class Client:
                 request, node_pb.ApplyInSessionResponse, in_session=sequence > 0
             )
         except ClientError as exc:
-            if exc.code == "UNIMPLEMENTED" and envelope == IS_CUSTOM:  # a server before 0.4.0
-                return ApplyResult(0, Outcome.REJECTED)
+            if exc.code == "UNIMPLEMENTED" and envelope == sessions.IS_CUSTOM:
+                return ApplyResult(0, Outcome.REJECTED)  # a server before 0.4.0
             if exc.outcome_known:
                 raise
             raise lasting_like(exc, ProposalOutcomeUnknown(str(exc))) from exc

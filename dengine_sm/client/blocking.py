@@ -21,16 +21,14 @@ from dengine_sm.kv import Compare
 from dengine_sm.node._session import Once, Session
 
 if TYPE_CHECKING:
-    import dengine_sm
     from dengine_sm import application
 else:
     application = LazyModule("dengine_sm.application")
-    dengine_sm = LazyModule("dengine_sm")
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-M = TypeVar("M", bound="dengine_sm.Part")
+M = TypeVar("M", bound="application.Part")
 T_co = TypeVar("T_co", covariant=True)
 LeaseT = TypeVar("LeaseT", bound=Lease, covariant=True)
 LockT = TypeVar("LockT", bound=Lock, covariant=True)

@@ -1,10 +1,13 @@
 """Two contracts for import-linter, which `make lint` runs; see `pyproject.toml`."""
 
 import ast
+import tomllib
 from collections import defaultdict
+from fnmatch import fnmatch
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
+import grimp
 from importlinter import Contract, ContractCheck, output
 
 PACKAGE = Path(__file__).parents[2] / "dengine_sm"
@@ -25,16 +28,35 @@ class _Listing(Contract):
 
 
 class NoCycles(_Listing):
-    """Imports inside functions count too."""
+    """Imports inside functions count too, and between top-level packages also annotations.
+
+    The imports that the contract of the tiers lists as exceptions do not count between packages.
+    """
 
     def problems(self, graph):
-        imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
+        executed = grimp.build_graph(PACKAGE.name, exclude_type_checking_imports=True)
+        modules = {one: executed.find_modules_directly_imported_by(one) for one in executed.modules}
         # The public methods `Rejected.encoded` and `decoded` import the codecs of a `Machine`.
-        imports["dengine_sm._rejected"].remove("dengine_sm.application.failures")
-        try:
-            TopologicalSorter(imports).prepare()
-        except CycleError as exc:
-            yield " <- ".join(exc.args[1])
+        modules["dengine_sm._rejected"].remove("dengine_sm.application.failures")
+        for imports in (modules, _between_packages(graph)):
+            try:
+                TopologicalSorter(imports).prepare()
+            except CycleError as exc:
+                yield " <- ".join(exc.args[1])
+
+
+def _between_packages(graph):
+    """Return the top-level packages that each one imports, without the exceptions of the tiers."""
+    settings = tomllib.loads(PACKAGE.with_name("pyproject.toml").read_text())["tool"]
+    [tiers] = [one for one in settings["importlinter"]["contracts"] if "tiers" in one["name"]]
+    imports = defaultdict(set)
+    for module in graph.modules:
+        for imported in graph.find_modules_directly_imported_by(module):
+            user, used = (".".join(name.split(".")[:2]) for name in (module, imported))
+            line = f"{module} -> {imported}"
+            if user != used and not any(fnmatch(line, one) for one in tiers["ignored_imports"]):
+                imports[user].add(used)
+    return imports
 
 
 class ExportsOnly(_Listing):
