@@ -36,20 +36,20 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 class SupersededError(DEngineError):
-    """A starting node has to continue from a published snapshot, in place of its own state."""
+    """Tells the applier of a starting node to replace its state by a published snapshot."""
 
 
 class Chunk(NamedTuple):
-    """The entries of a shared log that are being applied."""
+    """The timing of the chunk of a shared log that is being applied, for the readiness probe."""
 
     began_s: float
-    """By `perf_counter`."""
+    """When the applier began the chunk, by `time.perf_counter`."""
     delay_s: float
-    """How long the first one had waited by then."""
+    """How long the chunk's first entry had been in the log when the applier began the chunk."""
 
 
 class _ReadAhead:
-    """The items of a log; reads on while a long chunk is applied, to answer lease renewals.
+    """Iterates over a log, and reads ahead during a long chunk in order to answer lease renewals.
 
     A client gives up its lock when a renewal has no answer within the time to live.
     """
@@ -72,10 +72,11 @@ class _ReadAhead:
         return item
 
     async def during(self, applying: Awaitable[T], chunk: Committed, renewals: Renewals) -> T:
-        """Apply a chunk, and answer the renewals in it and after it meanwhile."""
+        """Await `applying`, and meanwhile answer the lease renewals in `chunk` and after it."""
         task = asyncio.ensure_future(applying)
         try:
-            with suppress(Exception):  # of the log or the state: it comes again in its turn
+            # An error of the log or the state is raised again when the applier gets to that item.
+            with suppress(Exception):
                 size = sum(_answer_renewals(item, renewals) for item in (chunk, *self._read))
                 while size < _AHEAD_BYTES and (item := await self._read_until(task)):
                     size += _answer_renewals(item, renewals)
@@ -84,7 +85,10 @@ class _ReadAhead:
             task.cancel()
 
     async def beside(self, work: Awaitable[None]) -> None:
-        """Do work that waits for later records of a shared log; the items are kept for `next`."""
+        """Await `work` while reading the log on, because `work` waits for later records.
+
+        The items that are read meanwhile are kept for `next`.
+        """
         task = asyncio.ensure_future(work)
         try:
             while await self._read_until(task):
@@ -109,7 +113,7 @@ class _ReadAhead:
 
 
 def _answer_renewals(item: _Item, renewals: Renewals) -> int:
-    """Answer the renewals of an item that are certain, and return its size."""
+    """Answer the lease renewals in a log item whose result is certain; return the item's bytes."""
     if not isinstance(item, Committed):
         return 0
     for position, value in renewals.answers(item.entries):
@@ -124,10 +128,10 @@ class Applier:
     """Applies the log to the machine of one run of a node.
 
     Args:
-        manager: has the machine, and the log, which is open before `run`.
-        proposer: gets the results.
-        clock: of the log.
-        spawn: runs work until the node stops.
+        manager: has the machine and the log; the log has to be open before `run`.
+        proposer: gets the results of this node's commands, and hands them to the callers.
+        clock: tells the log's time.
+        spawn: runs a coroutine in a task that ends when the node stops.
     """
 
     def __init__(
@@ -143,28 +147,43 @@ class Applier:
         self.times = (0, 0)
         """The wall-clock and elapsed time of the last entry applied."""
         self.long_index = 0
-        """Where the latest long chunk ends; it may have changed very many keys."""
+        """The last log index of the latest chunk that was long enough to read ahead during it. Such
+        a chunk may have changed very many keys.
+        """
         self.work_s = 0.0
-        """How long a custom machine has applied entries in this run, without its waits."""
+        """The total time that a custom machine has spent on entries in this run, without time spent
+        waiting.
+        """
         self.received_to = 0
-        """Where a custom machine's last commands end that this run has not proposed."""
+        """The last log index of a custom machine's commands that this run has not proposed itself,
+        because they were replayed or came from another node.
+        """
         self.reopened_before = 0
-        """Until it has applied this index, a reopened state may show less than reads have seen."""
+        """The log index that a state has to reach after it was reopened on a full disk. Until it
+        does, that state may be older than what earlier reads have seen.
+        """
         self.is_stopping = False
         self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
-        """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
+        """Takes a snapshot at a snapshot mark of a shared log; while it is None, the applier
+        ignores snapshot marks.
+        """
         self.before_version: Callable[[Change], Awaitable[None]] | None = None
         """Runs before a version entry of a shared log is applied."""
         self.before_replay: Callable[[], Awaitable[None]] | None = None
-        """Runs before commands of another version in a shared log are applied."""
+        """Runs before this code applies commands that another version has written to a shared log.
+        """
         self.on_applied: Callable[[EntryBlock], None] | None = None
         """Is called with the entries of each chunk, before their callers are answered."""
         self.chunk: Chunk | None = None
         self.heartbeats = range(0)
-        """The indexes of the latest consecutive entries that only note the time."""
+        """The indexes of the latest consecutive entries that only record the time; a backup need
+        not ship them at once.
+        """
         self.timer_ms = math.inf
         self.has_earlier_deadline = asyncio.Event()
-        """Set when something is due before `timer_ms`."""
+        """Wakes `run_timer` when a deadline is earlier than `timer_ms`, the time until which it
+        sleeps.
+        """
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         self._waiter_numbers = count()
         self._refusal: DEngineError | None = None
@@ -172,7 +191,7 @@ class Applier:
         self._rebuilt_at = self._reopened_at = -1
 
     async def run(self) -> None:
-        """Apply until the log is closed."""
+        """Apply entries until the log is closed; rebuild or reopen the state when it fails."""
         while True:
             try:
                 try:
@@ -185,17 +204,22 @@ class Applier:
             except (StateDamagedError, PurgedError) as exc:
                 await self._rebuild(exc)
             except StorageError as exc:
-                # While the node starts or stops, nobody waits for room.
+                # The node waits for room on a full disk only while it serves, not during a start or
+                # stop.
                 if not is_full_disk(exc) or not self._proposer.is_accepting:
                     raise
                 await self._reopen(exc)
 
     async def _follow(self) -> None:
-        """Apply what the log yields, until it is closed."""
+        """Apply the chunks after the machine's last entry, until the log is closed."""
         manager = self._manager
-        await manager.catch_up_sessions()  # first: the node serves once `applied` is reached
+        # The session table catches up before `applied` is set, because the node serves as soon as
+        # `applied` reaches the end of the log.
+        await manager.catch_up_sessions()
         self.applied = manager.applied
-        self.received_to = self.applied.index  # a stored state may be that of an earlier replay
+        # The commands in a stored state count as received, because an earlier run may have replayed
+        # them.
+        self.received_to = self.applied.index
         is_live, is_shared = await self._note_progress(), self._log.is_shared
         async with (
             aclosing(self._log.follow(self.applied.index + 1)) as committed,
@@ -254,7 +278,11 @@ class Applier:
         return results
 
     async def _note_progress(self) -> bool:
-        """Note progress; return whether the machine that answers reads is the one applied to."""
+        """Finish a rebuild that has caught up, and wake the callers of `wait_applied`.
+
+        Return False while a rebuild goes on, and True if entries go to the machine that answers
+        reads.
+        """
         was_rebuilding = self._manager.is_rebuilding
         if not await self._manager.finish_rebuild():
             return False
@@ -265,9 +293,10 @@ class Applier:
         return True
 
     async def _rebuild(self, cause: Exception) -> None:
-        """Begin a new state beside the present one, which answers reads until then."""
+        """Begin a new state; the present state answers reads until the new one has caught up."""
         if self._rebuilt_at == self.applied.index and not isinstance(cause, PurgedError):
-            raise cause  # the same entry again: it is not the storage
+            # the rebuilt state fails at the same entry, so the storage is not the cause
+            raise cause
         self._rebuilt_at = self.applied.index
         self._proposer.pause("the state had to be rebuilt")
         await self._manager.rebuild(
@@ -278,7 +307,7 @@ class Applier:
     async def _reopen(self, cause: StorageError) -> None:
         """Refuse commands until the disk has room, and open the state again (CRASH-4)."""
         if self._reopened_at == self.applied.index:
-            raise cause  # the same entry again: it is not the room
+            raise cause  # the same entry has failed again, so a lack of room is not the cause
         self._reopened_at = self.applied.index
         logger.error("commands are refused: %s", cause)
         self._proposer.fail(CommitLogError(f"nothing was committed: {cause}"), "the disk was full")
@@ -296,17 +325,18 @@ class Applier:
             self._proposer.accept()
 
     def on_damage(self, damage: CorruptionError) -> None:
-        """Have the state rebuilt; an empty entry wakes the applier."""
+        """Make the applier rebuild a damaged state, and propose an empty entry to wake it."""
         if self._damage is None and not self._manager.is_rebuilding:
             self._damage = damage
             self._spawn(self._wake_up())
 
     async def _wake_up(self) -> None:
-        with suppress(DEngineError):  # its outcome is unknown: the state is rebuilt first
+        # The rebuild begins before this entry is applied, and ends it with an unknown outcome.
+        with suppress(DEngineError):
             await self._proposer.propose(b"")
 
     async def repair(self, damage: CorruptionError, machine: Any) -> None:
-        """Return when a damaged machine was replaced."""
+        """Have a damaged machine rebuilt, and return when another machine has replaced it."""
         if self._manager.machine is machine:
             self.on_damage(damage)
         while self._manager.machine is machine:
@@ -314,7 +344,7 @@ class Applier:
             await asyncio.sleep(0.01)
 
     def next_deadline(self) -> float:
-        """Return the elapsed time at which something is due next."""
+        """Return the machine's next deadline in the log's elapsed time; infinity without one."""
         can = self._manager.can
         deadline = can.next_deadline() if can and can.next_deadline else None
         return math.inf if deadline is None else deadline
@@ -333,7 +363,7 @@ class Applier:
             await waiter
 
     def fail(self, refusal: DEngineError) -> None:
-        """End all waiting, now and later."""
+        """Raise `refusal` in all present and future callers of `wait_applied`."""
         self._refusal = refusal
         settle([waiter for _, _, waiter in self._waiters], refusal)
         self._waiters.clear()

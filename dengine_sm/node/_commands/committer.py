@@ -31,11 +31,14 @@ class SupportsWithdrawal(Protocol):
     """An `Evaluator` that has something to tell the other nodes when its node stops."""
 
     async def withdraw(self) -> None:
-        """Commit it; the `Committer` no longer runs."""
+        """Tell the other nodes that this node stops; the `Committer` has ended before this call."""
 
 
 class Committer:
-    """Hands waiting requests to an evaluator, a batch at a time; stands in for the `Proposer`."""
+    """Queues the commands of a `Machine`, and hands them to its evaluator a batch at a time.
+
+    For a `Machine`, clients send their commands here and not to the `Proposer`.
+    """
 
     def __init__(self, evaluator: Evaluator) -> None:
         self.evaluator = evaluator
@@ -45,14 +48,14 @@ class Committer:
         self._requests: list[Any] = []
         self._callers: list[asyncio.Future[Any]] = []
         self._handed = 0
-        """How many of the first requests the evaluator has."""
+        """How many requests at the front of `_requests` the evaluator is working on."""
         self._began_s = 0.0
         self._wake: asyncio.Future[None] | None = None
         self._refusal: DEngineError | None = None
 
     @property
     def pending(self) -> int:
-        """Commands without a result yet."""
+        """The number of commands that have no result yet."""
         return len(self._requests)
 
     def enqueue(self, request: Any) -> asyncio.Future[Any]:
@@ -83,7 +86,7 @@ class Committer:
         return self.enqueue(self._parse(command))
 
     def propose(self, command: bytes) -> Any:
-        """Return a coroutine that commits a command; a wrong one is refused at once."""
+        """Return a coroutine that commits a command; an invalid command raises before any await."""
 
         async def commit(request: Any) -> Any:
             return await self.enqueue(request)
@@ -91,17 +94,19 @@ class Committer:
         return commit(self._parse(command))
 
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
-        """Commit commands in order; none, if one is refused."""
+        """Commit commands in order; if any of them is invalid, raise and commit none."""
         requests = [*map(self._parse, commands)]
         return await all_or_unknown([*map(self.enqueue, requests)])
 
     async def run(self) -> None:
-        """Commit what waits, again and again; what comes meanwhile shares the next batch."""
+        """Commit the queued requests in a loop; those that arrive meanwhile form the next batch."""
         while True:
             if not self._requests:
                 await self._wait(self.evaluator.idle_s())
             else:
-                await asyncio.sleep(0)  # the last answers go out first: the next batch may be slow
+                # Let the callers of the previous batch run first, because the next batch may be
+                # slow.
+                await asyncio.sleep(0)
             requests, began_s = self._requests[:MAX_BATCH_COMMANDS], time.perf_counter()
             self._handed = len(requests)
             try:
@@ -112,7 +117,8 @@ class Committer:
                     logger.warning("maintenance is postponed: %s", exc)
                     await self._wait(_RETRY_S)
             self._resolve(outcomes)
-            if outcomes or not requests:  # else the same requests have only waited for their turn
+            # Requests that got no outcome are tried again, and their measured duration goes on.
+            if outcomes or not requests:
                 self._began_s = began_s
 
     async def _wait(self, timeout_s: float) -> None:
@@ -148,7 +154,7 @@ class Committer:
             await asyncio.wait(callers)
 
     def fail(self, refusal: DEngineError, reason: str) -> None:
-        """Refuse new requests, and end all that wait."""
+        """Refuse new and queued requests; those that the evaluator has get an unknown outcome."""
         self.refuse(refusal)
         unknown = ProposalOutcomeUnknown(f"{reason} before the command's outcome was known")
         self._resolve([unknown] * self._handed + [refusal] * (self.pending - self._handed))

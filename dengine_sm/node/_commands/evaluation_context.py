@@ -1,4 +1,4 @@
-"""Shows the parts of a node to the evaluator of its `Machine`."""
+"""Gives the evaluator of a `Machine` access to the parts of its node."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from dengine_sm.node._core import NodeCore
 from dengine_sm.node._process_notes import CheckNote
 
 _PROMPT_S = 1.5
-"""An answer of the log that takes longer than this may have waited for the end of an outage."""
+"""How long `reaches_log` waits for the log. A slower answer may have waited for the end of an
+outage.
+"""
 
 
 class NodeContext:
-    """Implements `EvaluationContext`, and has further members for the evaluator of a `Machine`."""
+    """What the evaluator of a `Machine` may ask of its node: `EvaluationContext`, and more."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core, self._manager, self._applier = core, core.manager, core.applier
@@ -26,7 +28,9 @@ class NodeContext:
             core.applier.repair,
         )
         self.present = core.clock.present
-        """Returns the two times that `stamp` does, but with what the wall clock shows."""
+        """Returns the wall-clock and elapsed time, like `stamp`, but with the wall-clock time
+        exactly as the clock shows it.
+        """
         self.processes: Any = core.role.processes
         """The processes that share the node through `connect`."""
         self.members, self.reached_for_s = core.members, core.log_abilities.reached_for_s
@@ -50,7 +54,7 @@ class NodeContext:
         await self._applier.wait_applied(index)
 
     async def reaches_log(self) -> bool:
-        """Tell whether the shared log answers at once; if so, apply all entries that it has."""
+        """Tell whether the shared log answers promptly; if so, wait until it is all applied."""
         assert self._core.shared is not None
         try:
             async with asyncio.timeout(_PROMPT_S):

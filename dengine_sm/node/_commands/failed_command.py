@@ -20,18 +20,20 @@ _MARK = "_dengine_sm_failed_command"
 
 @attrs.frozen
 class FailedCommand:
-    """What is known of an exception from `apply_chunk`, except the command, which may be secret."""
+    """Describes an exception from `apply_chunk`; it omits the command, which may be secret."""
 
     summary: str
     cause: str
-    """The type of the exception, and the author's line."""
+    """The type of the exception, and the line of the machine's own code that has raised it."""
     suspects: dict[int, tuple[int, int]]
-    """The times of the entries that may have caused it, by index."""
+    """The times of the entries that may have caused the exception, by log index."""
     machine: str
-    """The class, as `--machine` takes it."""
+    """The machine's class as `MODULE:CLASS`, the form that `--machine` takes."""
     may_be_storage: bool
     entry: tuple[int, int] | None = None
-    """The index and `time_ms` of the entry, if that is certain and `apply` can read them."""
+    """The index and `time_ms` of the entry that has raised; None unless that entry is known for
+    certain and `apply` can read both values.
+    """
 
     @classmethod
     def of(
@@ -50,14 +52,15 @@ class FailedCommand:
         )
 
     def mark(self, error: BaseException) -> None:
-        """Attach this to an error. It is not wrapped, because callers catch it by its type."""
+        """Attach this description to an error; wrapping would hide the type that callers catch."""
         vars(error)[_MARK] = self
 
     def repeats(self, other: FailedCommand | None) -> bool:
         """Tell whether an earlier failure had the same cause and entry."""
         if other is None or other.cause != self.cause:
             return False
-        return bool(self.suspects.items() & other.suspects.items())  # a replay has other chunks
+        # An overlap is enough, because a replay divides the entries into other chunks.
+        return bool(self.suspects.items() & other.suspects.items())
 
 
 def failed_command(error: BaseException) -> FailedCommand | None:

@@ -32,7 +32,7 @@ M = TypeVar("M", bound="application.Part")
 
 
 class ProposalMethods:
-    """A part of `Node`."""
+    """The methods of `Node` that commit commands or call a `Machine`; `Node` inherits them."""
 
     _core: NodeCore
 

@@ -26,25 +26,26 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 class _Queue:
-    """Batches that are appended in order."""
+    """A queue of batches that wait to be appended to the log in order."""
 
     def __init__(self) -> None:
         self.waiting: deque[Batch] = deque()
         self.wake: asyncio.Future[None] | None = None
         """Wakes the task of this queue, which waits while there is no batch."""
         self.newest: Batch | None = None
-        """The batch that further commands are added to; it is the last of those that wait."""
+        """The last waiting batch while further commands may be added to it; otherwise None."""
 
 
 class Proposer:
-    """Appends what is proposed, one batch at a time.
+    """Collects proposed commands into batches, and appends each batch to the log.
 
     Large commands wait in a queue of their own, so that small commands pass them. Each queue keeps
     its order.
 
     Args:
-        log: open before `run`.
-        is_replaced: tells whether another instance has taken over, which the backup reports.
+        log: has to be open before `run` is called.
+        is_replaced: tells whether another instance has taken the backup over. The backup reports
+            that itself, so the proposer logs no error for it.
     """
 
     def __init__(self, log: CommitLog, is_replaced: Callable[[], bool] = lambda: False) -> None:
@@ -58,11 +59,13 @@ class Proposer:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._refusal: DEngineError | None = NotRunningError("the node is not running")
         self.durations = Durations()
-        """From the first command of a batch to the results, for each command."""
+        """A histogram with, for each command, the time from its batch's creation to its result."""
         self.failed = 0
-        """Commands that ended with an error."""
+        """The number of commands that have ended with an error."""
         self.is_closed = False
-        """Ends `run`, whose cancellation a log's store may swallow."""
+        """Makes `run` return. Cancelling is not enough, since a log's store may swallow the
+        cancellation.
+        """
         self.is_log_refusing = False
         """Whether the last append failed."""
 
@@ -73,7 +76,7 @@ class Proposer:
 
     @property
     def pending(self) -> int:
-        """Commands without a result yet."""
+        """The number of commands that have no result yet."""
         return sum(len(batch.commands) for batch in self._accepted())
 
     async def propose(self, command: bytes) -> ApplyResult:
@@ -114,7 +117,10 @@ class Proposer:
     def submit_many(
         self, commands: Sequence[bytes]
     ) -> list[tuple[int, asyncio.Future[Sequence[ApplyResult]]]]:
-        """Commit commands or envelopes in order; return the size and future of each append."""
+        """Queue commands or envelopes in order, over as many batches as they need.
+
+        For each of these batches, return how many of the commands it got, and their future.
+        """
         if running_loop() is not self._loop and self._refusal is None:
             require_loop(self._loop)
         self._has_envelopes = self._has_envelopes or Envelope in map(type, commands)
@@ -140,7 +146,8 @@ class Proposer:
 
     def _begin_batch(self, queue: _Queue) -> Batch:
         if self._refusal is not None:
-            raise self._refusal.with_traceback(None)  # or it would keep every refused command
+            # The error is reused, and its growing traceback would keep every refused command alive.
+            raise self._refusal.with_traceback(None)
         batch = queue.newest = Batch()
         queue.waiting.append(batch)
         if queue.wake is not None and not queue.wake.done():
@@ -148,17 +155,17 @@ class Proposer:
         return batch
 
     def _accepted(self) -> list[Batch]:
-        """Return the batches without results."""
+        """Return all batches that have no results yet, both appended and queued ones."""
         return [*self._appended, *(batch for queue in self.queues for batch in queue.waiting)]
 
     async def run(
         self, queue: _Queue, upgrade: Callable[[list[bytes]], list[bytes]] | None
     ) -> None:
-        """Append what waits, again and again; what comes meanwhile shares the next append.
+        """Append a queue's batches in a loop; commands that arrive meanwhile share the next one.
 
         Args:
             queue: one of `queues`.
-            upgrade: returns the commands as they are stored; it keeps their number.
+            upgrade: converts commands to their stored form, and returns as many as it was given.
         """
         self._max_bytes = min(_MAX_BATCH_BYTES, self._log.max_append_bytes)
         while True:
@@ -184,12 +191,13 @@ class Proposer:
 
     def _note_failures(self, latest: Batch) -> None:
         """Forget failed batches; report when the log begins to refuse, and when that ends."""
-        # A rebuild may have ended the latest one meanwhile; that says nothing of the log.
+        # A rebuild may have failed the latest batch meanwhile, which says nothing about the log.
         refusal = latest.error if latest in self._appended else None
         for failed in [one for one in self._appended if one.error is not None]:
             self._appended.discard(failed)
             self.failed += len(failed.commands)
-        if latest.size_bytes > self._log.max_append_bytes:  # the log may take all other commands
+        # The log refuses a batch that is too large, but may still accept all other commands.
+        if latest.size_bytes > self._log.max_append_bytes:
             return
         if self.is_log_refusing != (refusal is not None):
             self.is_log_refusing = refusal is not None
@@ -200,9 +208,10 @@ class Proposer:
                 logger.info("commands are committed again")
 
     def recheck_log(self) -> None:
-        """Try a refusing log with an empty entry, since a node that is not ready gets no command.
+        """If the last append has failed, append an empty entry to see whether the log works again.
 
-        Any thread may call this.
+        A node that is not ready gets no commands, so nothing else would show that. Any thread may
+        call this method.
         """
 
         def submit() -> None:
@@ -231,11 +240,11 @@ class Proposer:
             queue.newest = None
 
     def resume(self) -> None:
-        """Append what waits, and what comes."""
+        """Let `run` append batches, at the node's start or after `pause`."""
         self._resumed.set()
 
     def pause(self, reason: str) -> None:
-        """Keep new proposals waiting; those being applied end with an unknown outcome."""
+        """Stop appending until `resume`, and give the appended batches an unknown outcome."""
         self._resumed.clear()
         self._fail_appended(reason)
 
@@ -251,7 +260,10 @@ class Proposer:
         self._appended.clear()
 
     def refuse_appended(self, refusal: DEngineError, never_runs: Callable[[bytes], bool]) -> None:
-        """Give a known outcome to the batches that no node will execute, even if they commit."""
+        """Fail with `refusal` each appended batch whose commands no node will ever run.
+
+        The callers get a known outcome, although the batch may still be committed.
+        """
         for batch in [one for one in self._appended if all(map(never_runs, one.commands))]:
             self._appended.discard(batch)
             self.failed += len(batch.commands)
@@ -263,7 +275,7 @@ class Proposer:
             await batch.settled()
 
     def fail(self, refusal: DEngineError, reason: str) -> None:
-        """Refuse new proposals, and end all that wait."""
+        """Refuse new and queued proposals, and give the appended batches an unknown outcome."""
         self.refuse(refusal)
         self._fail_appended(reason)
         for queue in self.queues:
@@ -273,7 +285,11 @@ class Proposer:
 
 
 async def all_or_unknown(futures: Sequence[asyncio.Future[T]]) -> list[T]:
-    """Return all results; if only some are missing, the outcome of the whole is unknown."""
+    """Return the results of all futures, or raise one error for all of them.
+
+    If every future was refused, the error is the first refusal. After any other failure it is
+    `ProposalOutcomeUnknown`, because some commands may be committed.
+    """
     parts = await asyncio.gather(*futures, return_exceptions=True)
     errors = [part for part in parts if isinstance(part, BaseException)]
     if not errors:
@@ -285,5 +301,5 @@ async def all_or_unknown(futures: Sequence[asyncio.Future[T]]) -> list[T]:
 
 
 def not_bytes(command: object) -> TypeError:
-    """Return the error for a command of another type."""
+    """Return the error for a command that is not of the type `bytes`."""
     return TypeError(f"expected a command as bytes, observed {command!r:.80}; nothing was proposed")

@@ -1,7 +1,8 @@
 """Tells the operator which command has stopped a node, and how to continue (NODE-8).
 
-The best remedy is code that applies the command. The next one rejects only its entry, which is safe
-only if no caller has got an answer to it. So the node looks for a recorded answer first.
+The best remedy is code that applies the command. The second best is code that rejects only this one
+entry, which is safe only if no caller has got an answer to the command. So the node looks for a
+recorded answer before it gives advice.
 """
 
 from __future__ import annotations
@@ -22,9 +23,13 @@ from dengine_sm.node._state.data_directory import is_only_restored
 from dengine_sm.node._state.machine_manager import MachineManager
 
 _SEARCH_S = 5.0
-"""Longer than a node that is gone still counts as a member."""
+"""How long a failed node searches the log for another host's answer. This is longer than a dead
+node still counts as a member of the log.
+"""
 _REPORTED: dict[Path | None, FailedCommand] = {}
-"""The last report for each data directory; `connect` builds a new node for each attempt."""
+"""The failed command that was last reported for each data directory. It is global, because
+`connect` builds a new node for each attempt to start.
+"""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -38,23 +43,29 @@ class Remedy:
     _config: NodeConfig
     _manager: MachineManager
     _is_copy: bool
-    """Whether the data directory is a temporary one."""
+    """Whether the node runs on a temporary copy of the data, whose path the advice must not name.
+    """
 
     def report(self, *, may_wait: bool) -> None:
-        """Log it now, unless that may wait for `report_after_search`, and needs the shared log."""
+        """Log the report now, unless it is left to `report_after_search`.
+
+        The report is left to that method if `may_wait` is set and only the shared log can tell
+        whether the command was answered.
+        """
         directory = self._manager.directory
         if (entry := self._failed.entry) is None or (notes := self._manager.answers) is None:
             self._log(is_answered=None)
         elif notes.has_note(entry[0]) or entry[0] <= directory.reached.index:
             self._log(is_answered=True)
         elif not self._manager.log.is_shared:
-            # A restored log may have been answered elsewhere, and no backup has the notes.
+            # The commands of a restored log may have been answered in another directory, and no
+            # backup has the notes of answers.
             self._log(is_answered=None if is_only_restored(directory.path) else False)
         elif not may_wait or self._manager.exchange is None:
             self._log(is_answered=None)
 
     async def report_after_search(self) -> None:
-        """Look for another host's answer in the log, which is still open, and finish `report`."""
+        """Search the shared log, which is still open, for another host's answer; log the report."""
         entry, exchange, is_answered = self._failed.entry, self._manager.exchange, None
         if entry is None or exchange is None:
             return
@@ -77,7 +88,11 @@ class Remedy:
         return logger.isEnabledFor(logging.ERROR) and not is_repeated
 
     def _log(self, is_answered: bool | None) -> None:
-        """Log the report, given whether any host has answered the command; None if not known."""
+        """Log the failed command with advice, unless this process has already reported it.
+
+        `is_answered` says whether any host has answered the command, and is None if that is
+        unknown.
+        """
         if not self._is_news():
             return
         _REPORTED[self._path], error = self._failed, self._error
@@ -99,7 +114,7 @@ class Remedy:
         if self._manager.log.is_shared:
             data, new = "OLD.toml", "NEW.toml"
             legend = ". These files configure a node of this log, and one of a new log"
-            if config.log.url:  # it may hold a password
+            if config.log.url:  # the URL may hold a password, so the advice does not print it
                 data, new = "'$URL'", "'$NEW_URL'"
                 legend = (
                     ". First export URL as the URL of this log, and NEW_URL as that of a new one"

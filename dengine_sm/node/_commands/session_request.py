@@ -1,10 +1,10 @@
-"""The request for a session that names its sender's version, so that a strict node can refuse.
+"""The session request, which names its sender's version so that a strict node can refuse it.
 
-    opening    an envelope of session 0 and sequence 0, with `_SPEAKS` and CBOR [format, ...]
+    request    an envelope of session 0 and sequence 0, with `_SPEAKS` and CBOR [format, ...]
     refusal    a `Refusal` with `_RUNS` and the node's format
 
 The formats are the sender's `snapshot_format` and its `same_commands_as`. Releases up to 0.6.0
-ignore the command of an opening, and no release logs it.
+ignore the command in a session request, and no release logs that command.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ _SPEAKS, _RUNS = b"\xffspeaks ", b"runs "
 
 
 def request_for(formats: Sequence[str]) -> Envelope:
-    """Return the request of a sender."""
+    """Return the session request of a sender whose commands have these formats."""
     return Envelope.of(0, 0, _SPEAKS + encode([*formats]))
 
 
 def formats_in(command: bytes) -> list[str]:
-    """Return the formats in the command of an opening; a `Client` or an HTTP caller names none."""
+    """Return the formats in a session request; a `Client` or an HTTP caller names none."""
     if command.startswith(_SPEAKS):
         with suppress(ValueError, TypeError):
             return [*map(str, decode(command.removeprefix(_SPEAKS)))]
@@ -34,10 +34,10 @@ def formats_in(command: bytes) -> list[str]:
 
 
 def refusal_by(format: str) -> Refusal:
-    """Return the answer of a node that has another version."""
+    """Return the refusal of a session request, which names the format that this node runs."""
     return Refusal(0, Outcome.REJECTED, _RUNS + format.encode())
 
 
 def refusing_format(refusal: ApplyResult) -> str:
-    """Undo `refusal_by`."""
+    """Return the format of the node that has refused a session request with `refusal_by`."""
     return (refusal.value or b"").removeprefix(_RUNS).decode(errors="replace")

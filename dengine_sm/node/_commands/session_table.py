@@ -8,8 +8,8 @@ The table is stored as a byte string with this CBOR:
     [index, elapsed, clock, [[id, sequence, last use], ...],
      [[id, sequence, index, outcome, value], ...], strict version]
 
-Its clock adds up the steps of the elapsed time between envelopes. A session expires after an hour
-on that clock, and the 65,537th session evicts the least recently used one.
+The table's clock adds up the steps of the log's elapsed time between envelopes. A session expires
+after an idle hour on that clock, and the 65,537th session evicts the least recently used one.
 
 The version entry of a strict class closes all sessions, so that the commands which are still on
 their way never reach the new code. The last field names that version, so that a repeated entry
@@ -45,19 +45,20 @@ _MAX_RESULTS_BYTES = 8 << 20
 
 @attrs.frozen
 class Refusal(ApplyResult):
-    """The node's answer in place of a result. Its type tells it from any answer of a machine."""
+    """An answer that the node gives in place of the machine; no machine's result has this type."""
 
 
 _Kind: TypeAlias = Literal["erase", "open", "first", "repeated", "passed", "expired"]
 Verdict: TypeAlias = tuple[int, int, int, _Kind]
 """An envelope's position, session and sequence number, and what the table has decided about it.
 
-Every node makes one for each command, and a `NamedTuple` would cost as much as the decision.
+It is a plain tuple because every node makes one verdict for each command, and creating a
+`NamedTuple` would cost as much as the decision.
 """
 
 
 class SessionTable:
-    """The highest sequence number of each session, and its result.
+    """Keeps the highest sequence number of each session, and the result of that command.
 
     Args:
         packed: what `pack` returned; empty if the log has had no envelope and no strict entry.
@@ -67,22 +68,26 @@ class SessionTable:
         fields: Any = decode_prefix(packed) if packed else (0, 0, 0, (), ())
         self.is_used = bool(packed)
         self.index: int = fields[0]
-        """The last entry that the table has seen."""
+        """The log index of the last entry that the table has seen."""
         self._elapsed_ms: int = fields[1]
         self._now_ms: int = fields[2]
         self._sessions = OrderedDict((row[0], (row[1], row[2])) for row in fields[3])
-        """Sequence number and time of the last use, the least recently used session first."""
+        """For each session id, its highest sequence number and the time of its last use. The least
+        recently used session comes first.
+        """
         self._results: OrderedDict[int, tuple[int, ApplyResult]] = OrderedDict()
         self._results_bytes = 0
         self.strict_version: str = fields[5] if len(fields) > 5 else ""
-        """The version of the log, if its entry has closed the sessions."""
+        """The log's present version if a strict version entry began it; otherwise empty."""
         self._inherited: dict[int, str] = {}
-        """The version of each session that has outlasted it. This only serves a warning."""
+        """For each session that was open at the last change of version, the version before that
+        change. This only serves a warning.
+        """
         for session_id, sequence, index, outcome, value in fields[4]:
             self._remember(session_id, sequence, ApplyResult(index, Outcome(outcome), value))
 
     def pack(self) -> bytes:
-        """Return the table as it is stored; nothing unless it `is_used`."""
+        """Return the table in its stored form; empty bytes unless `is_used` is set."""
         if not self.is_used:
             return b""
         sessions = [(session_id, *row) for session_id, row in self._sessions.items()]
@@ -96,18 +101,21 @@ class SessionTable:
     def admit(
         self, stored: EntryBlock, unescaped: EntryBlock | None = None
     ) -> tuple[EntryBlock, list[Verdict]]:
-        """Note the next entries; return them as the machine gets them, and the verdicts.
+        """Decide about the envelopes among the next entries, and update the sessions.
+
+        Return the entries as the machine gets them, and a verdict for each envelope.
 
         Args:
             stored: the entries as the log has them.
-            unescaped: the same from `split_by_version`, if they go to a machine.
+            unescaped: the same entries with their commands unescaped by `split_by_version`; None if
+                only the table is being replayed.
         """
         block = unescaped or stored
         commands, verdicts, last_times = list(block.payloads), list[Verdict](), None
         for at, envelope in enumerate(stored.payloads):
             if type(envelope) is Envelope:
                 session_id, sequence, command = envelope.unwrap()
-                if block.times[at] is not last_times:  # the entries of a batch share theirs
+                if block.times[at] is not last_times:  # a batch's entries share their times
                     self._expire((last_times := block.times[at])[1])
                 kind = self._decide(session_id, sequence)
                 verdicts.append((at, session_id, sequence, kind))
@@ -133,7 +141,7 @@ class SessionTable:
             self.strict_version = ""
 
     def has_not_run(self, command: bytes) -> bool:
-        """Tell whether a command is in an open session that has not executed it."""
+        """Tell whether a command is a session request, or is new to a session that is open."""
         if type(command) is not Envelope:
             return False
         session_id, sequence, _ = command.unwrap()
@@ -144,7 +152,10 @@ class SessionTable:
         self._inherited = dict.fromkeys(self._sessions, format)
 
     def earlier_sender(self, verdicts: list[Verdict]) -> str | None:
-        """Return that version, once, if one of these sessions has executed a command."""
+        """Return the earlier version if a session that was opened under it has just run a command.
+
+        After it has returned a version, this returns None until the next `inherit_from`.
+        """
         for _, session_id, _, kind in verdicts if self._inherited else ():
             if kind == "first" and (format := self._inherited.get(session_id)) is not None:
                 self._inherited.clear()
@@ -177,7 +188,10 @@ class SessionTable:
         return "repeated" if sequence == highest else "passed"
 
     def answer(self, results: Sequence[ApplyResult], verdicts: list[Verdict]) -> list[ApplyResult]:
-        """Remember the machine's results for an admitted block; return those for the callers."""
+        """Remember the machine's results for entries from `admit`; return the callers' answers.
+
+        A retry gets its remembered result, and a command of an expired session gets a refusal.
+        """
         answers = list(results)
         erased = max((at for at, _, _, kind in verdicts if kind == "erase"), default=-1)
         for at, session_id, sequence, kind in verdicts:

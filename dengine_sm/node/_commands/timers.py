@@ -1,4 +1,4 @@
-"""Moves the log's time on when something becomes due and nobody writes."""
+"""Proposes empty commands to advance the log's time when something is due and nobody writes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 async def tick(applier: Applier, propose: Propose) -> None:
-    """Propose empty commands until nothing is left that was due at the first."""
+    """Propose empty commands until all that was due at the time of the first one is applied."""
     await propose([b""])
     until_ms = applier.times[1]
     while applier.next_deadline() <= until_ms:
@@ -30,8 +30,9 @@ async def tick(applier: Applier, propose: Propose) -> None:
 
 
 async def _heartbeat(applier: Applier, propose: Propose) -> None:
-    """Note the time in an entry that a backup need not ship at once."""
-    # The index is marked first, because the backup's thread may see the entry before this task.
+    """Record the time in an empty entry, and tell the backup that it need not ship it at once."""
+    # The index joins `heartbeats` before the entry is proposed, because the backup's thread may see
+    # the entry before this task resumes.
     index, earlier = applier.applied.index + 1, applier.heartbeats
     applier.heartbeats = range(earlier.start if index - 1 in earlier else index, index + 1)
     is_alone = False
@@ -39,15 +40,15 @@ async def _heartbeat(applier: Applier, propose: Propose) -> None:
         await tick(applier, propose)
         is_alone = applier.applied.index == index
     finally:
-        if not is_alone:  # a command may have that index
+        if not is_alone:  # a client's command may have taken the expected index
             applier.heartbeats = range(0)
 
 
 async def run_timer(applier: Applier, propose: Propose, clock: LogClock) -> None:
-    """Tick whenever something is due.
+    """Sleep until the machine's next deadline and call `tick`, for as long as the node runs.
 
-    While something has a deadline, the log gets the time at least once a minute: a crash makes
-    deadlines late by no more than that.
+    While something has a deadline, an entry records the time at least once a minute. So a crash
+    delays a deadline by at most a minute.
     """
     while True:
         applier.timer_ms = applier.next_deadline()
