@@ -21,11 +21,13 @@ else:
 _LINEARIZABLE = ReadConsistency.LINEARIZABLE
 _EVENTUAL = ReadConsistency.EVENTUAL
 _FEW_REVISIONS = 100
-"""Reading the events of so many revisions is faster than waiting for a thread under load."""
+"""The events of fewer revisions than this are read on the event loop, because that is faster than
+waiting for a thread under load.
+"""
 
 
 class KeyValueMethods:
-    """A part of `Node`."""
+    """The methods of `Node` that read keys, revisions, events and leases; `Node` inherits them."""
 
     _core: NodeCore
 
@@ -157,7 +159,7 @@ class KeyValueMethods:
             return None
         try:
             return can.entry_at_once(key)
-        except DEngineError:  # `range` repairs the state, or says more
+        except DEngineError:  # the caller then uses `range`, which repairs the state or raises
             return None
 
     async def events(

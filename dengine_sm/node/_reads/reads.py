@@ -1,4 +1,4 @@
-"""Reads through a node: the barrier of a shared log, a thread, and the repair of damage."""
+"""Runs the reads of a node: waits for the read barrier, reads in a thread, and repairs damage."""
 
 from __future__ import annotations
 
@@ -36,30 +36,37 @@ T = TypeVar("T")
 
 _APPLY_S = 1.0
 _AT_ONCE_S = 0.1
-"""A read that fails later than this has waited for something, and would block the event loop."""
+"""A read that takes longer than this to fail in a thread is not tried on the event loop. It has
+waited for something, and would block the loop.
+"""
 
 logger = logging.getLogger("dengine_sm.node")
 
 
 class Asked(NamedTuple):
-    """A custom machine's query on its way."""
+    """A query for a custom machine that waits for its answer, with the caller's callbacks."""
 
     query: bytes
     reply: Reply
-    """Gets the answer or an error."""
+    """Is called with the query's answer, or with an error."""
     is_wanted: Callable[[], bool]
-    """Tells whether its caller still waits; a machine's thread skips it otherwise."""
+    """Tells whether the caller still waits; if not, the machine's thread skips the query."""
     may_be_stale: bool = False
-    """Whether it needs no barrier, because its connection has had one recently."""
+    """Whether the query may skip the read barrier, because its connection has passed one recently.
+    """
 
 
 def consistency_for(may_be_stale: bool) -> ReadConsistency:
-    """Return the consistency of a query that may or may not skip the barrier."""
+    """Return `EVENTUAL` for a query that may skip the read barrier, else `LINEARIZABLE`."""
     return ReadConsistency.EVENTUAL if may_be_stale else ReadConsistency.LINEARIZABLE
 
 
 def contained(query: Callable[[A], T], argument: A) -> T:
-    """Run a query for an event loop, and replace an exception that would stop or cancel a task."""
+    """Run a user's query, and replace the exceptions that asyncio cannot pass on by `QueryError`.
+
+    `SystemExit`, `CancelledError` or `StopIteration` would stop the event loop, or break the task
+    that waits for the query.
+    """
     try:
         return query(argument)
     except BaseException as exc:
@@ -86,12 +93,12 @@ def answer_of(query: bytes, can: Capabilities) -> bytes:
 def _query_error(error: BaseException) -> QueryError:
     try:
         return QueryError(f"{type(error).__name__}: {error}")
-    except BaseException:  # its `__str__` is the user's code
+    except BaseException:  # the error's `__str__` is the user's code, and may raise too
         return QueryError(type(error).__name__)
 
 
 def _observed(read: Callable[[A], T], argument: A, suspect: Callable[[bool], None]) -> T:
-    """Read; after a failure, tell `suspect` whether the thread may be the cause."""
+    """Call `read`; if it fails, tell `suspect` whether running in this thread may be the cause."""
     began_s = time.monotonic()
     try:
         return read(argument)
@@ -107,9 +114,9 @@ class Reads:
 
     Args:
         manager: has the machine.
-        applier: applies to it.
+        applier: applies the log to the machine.
         running: returns what the machine offers, or raises `NotRunningError`.
-        clock: of the log.
+        clock: tells the log's time.
     """
 
     def __init__(
@@ -121,29 +128,40 @@ class Reads:
     ) -> None:
         self._clock = clock
         self._queries, self._gets = QueryThreads(), QueryThreads()
-        """Two pools, so that queries whose callers have given up delay no other read."""
+        """The thread pools for queries and for other reads. They are separate, so that queries
+        whose callers have given up delay no other read.
+        """
         self._manager, self._applier, self._running = manager, applier, running
         self._files, self._shared = manager.abilities.local_files, manager.abilities.shared
         self._unapplied = 0
-        """An index that queries no longer wait for, as while the disk is full."""
+        """A synced log index that was not applied in time, as on a full disk. Later queries do not
+        wait for that index again.
+        """
         self._readers: list[asyncio.Future[None]] = []
-        """Wait for the next barrier: one that has begun may miss what was acknowledged since."""
+        """The futures of the reads that wait for the next barrier. They cannot share a barrier that
+        has already begun, because it may miss commands that were acknowledged since.
+        """
         self._barriers: asyncio.Task[None] | None = None
         self._pinging: asyncio.Future[Any] | None = None
         self._loop = running_loop()
         self._bound: set[str] = set()
-        """The kinds of read that were seen to work only on the event loop."""
+        """The names of the read functions that were seen to work on the event loop, but in no other
+        thread.
+        """
         self._answering: set[asyncio.Task[None]] = set()
 
     def close(self) -> None:
-        """End the threads of queries; one that is still running is left to itself."""
+        """End the threads of reads and queries, without waiting for a query that still runs."""
         self._queries.close()
         self._gets.close()
         if self._pinging is not None:
             self._pinging.cancel()
 
     async def ping(self) -> None:
-        """Return when the shared log has answered, whatever is applied; callers share a request."""
+        """Return when the shared log has answered; this does not wait until entries are applied.
+
+        Concurrent callers share one request.
+        """
         assert self._shared is not None
         if (pinging := self._pinging) is None or pinging.done():
             request = (attribute(self._shared, "ping") or self._shared.read_barrier)()
@@ -156,7 +174,7 @@ class Reads:
         pinging.result()
 
     async def barrier(self) -> None:
-        """Return when everything that was acknowledged before is applied."""
+        """Return when every command that was acknowledged before this call is applied."""
         if (reader := self.next_barrier()) is not None:
             await reader
 
@@ -189,7 +207,10 @@ class Reads:
     async def get_many(
         self, consistency: ReadConsistency, keys: Sequence[bytes]
     ) -> list[bytes | None]:
-        """Read values at one point in time; without `get_many`, one by one between two chunks."""
+        """Read several values at one point in time.
+
+        A machine without a `get_many` of its own is asked key by key, between two chunks.
+        """
 
         def read(can: Capabilities) -> list[bytes | None] | None:
             if can.get_many:
@@ -210,7 +231,7 @@ class Reads:
     async def run_queries(
         self, consistency: ReadConsistency, read: Callable[[Capabilities], T]
     ) -> T:
-        """Run a function that asks a custom machine, on no older state than an earlier one saw."""
+        """Run `read`, which queries a custom machine, on no older state than past queries saw."""
         if self._has_gone_back():
             consistency = ReadConsistency.LINEARIZABLE
         return await self.run(consistency, read, is_query=True)
@@ -219,9 +240,10 @@ class Reads:
         return self._applier.applied.index < self._applier.reopened_before
 
     def begin_query(self, asked: Asked) -> None:
-        """Begin `query_bytes` from any thread.
+        """Begin a custom machine's query from any thread; `asked.reply` gets the outcome.
 
-        The query of a machine with a thread of its own goes straight there, and so does its answer.
+        If the machine has a thread of its own and no barrier is needed, neither the query nor its
+        answer passes through the event loop.
         """
         try:
             can = self._running()
@@ -276,7 +298,8 @@ class Reads:
 
     def _in_loop(self, function: Callable[..., None], *args: object) -> None:
         assert self._loop is not None
-        with suppress(RuntimeError):  # it is closed, and its owner has ended the calls
+        # The event loop is closed, and its owner has already failed the waiting calls.
+        with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *args, context=Context())
 
     async def run(
@@ -287,7 +310,7 @@ class Reads:
         pauses_applying: bool = False,
         is_query: bool = False,
     ) -> T:
-        """Read in a thread; damage starts a rebuild, and the read is repeated."""
+        """Call `read` in a thread; if it meets damage, have the state rebuilt and call it again."""
         if consistency is ReadConsistency.LINEARIZABLE:
             await self.barrier()
         if is_query:
@@ -306,15 +329,16 @@ class Reads:
                     raise  # otherwise a new state has taken its place
             except CorruptionError as exc:
                 if damage is not None:
-                    raise  # also by the rebuilt state: it is not the storage
+                    raise  # the rebuilt state fails too, so the storage is not the cause
                 damage = exc
                 await self._applier.repair(exc, can.machine)
 
     async def once(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
-        """Read in a thread for slow reads, without a barrier or a repair.
+        """Call `read` in the thread pool for slow reads, without a read barrier or a repair.
 
-        A read that is bound to its thread, as by a plain `sqlite3` connection, runs on the event
-        loop. The node knows one by its failing in a thread both before and after it works there.
+        A read that works only in the thread that created its resource, such as a plain `sqlite3`
+        connection, runs on the event loop. The node recognizes such a read because it fails in the
+        pool, works on the event loop, and then fails in the pool again.
         """
         kind = getattr(read, "__qualname__", "")
         if kind in self._bound:
@@ -324,7 +348,8 @@ class Reads:
         try:
             return await self._gets.run(partial(copy_context().run, observed))
         except Exception as exc:
-            # A passing fault must not bring a slow read to the event loop, so it has to recur.
+            # A transient error must not move a slow read to the event loop, so the error has to
+            # recur.
             if not (can.may_be_bound and any(suspicions) and await self._looks_bound(read, can)):
                 raise
             cause = _query_error(exc)
@@ -358,7 +383,7 @@ class Reads:
                 self._unapplied = synced
 
     def is_current(self) -> bool:
-        """Tell whether a linearizable query may begin now, without waiting; for any thread."""
+        """Tell whether a linearizable query may begin without waiting; any thread may call this."""
         synced = 0 if self._files is None else self._files.synced_index
         return self._shared is None and synced <= self._applier.applied.index
 
@@ -369,7 +394,7 @@ class Reads:
         return context.run(contained, read, self._running())
 
     async def _query(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
-        """Run a user's query at the present time."""
+        """Run a user's query in a thread, where the machine's clock shows the present time."""
         if has_thread(can.handle_query):
             return await run_in_thread(can.handle_query, partial(contained, read, can))
         context = copy_context()
@@ -377,8 +402,9 @@ class Reads:
         return await self._queries.run(partial(context.run, contained, read, can))
 
     async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
-        """Read what was applied here, without a thread if that is short."""
+        """Call `read` on the local state without a barrier; on the event loop if `is_short`."""
         if is_short and (can := self._manager.can):
-            with suppress(CorruptionError, NotRunningError):  # `run` repairs that, or waits
+            # After these errors, `run` below repairs the state, or reads from its replacement.
+            with suppress(CorruptionError, NotRunningError):
                 return read(can)
         return await self.run(ReadConsistency.EVENTUAL, read)

@@ -1,4 +1,4 @@
-"""Asks a custom machine all watched queries after each commit, in one visit to its thread.
+"""Asks a custom machine all watched queries after each commit, in batches that share a thread.
 
 The node cannot tell what a query reads. Equal queries are asked once, and a watch is woken only if
 its answer has changed. A watch that is not waiting costs nothing, and skips to the present answer.
@@ -27,40 +27,51 @@ Answer: TypeAlias = bytes | str
 """The machine's answer, or the text of its `QueryError`."""
 
 _VISIT_S = 0.01
-"""A visit begins no query after this time, so that commands get their turn."""
+"""How long one batch of watched queries may go on beginning queries, before commands get their
+turn.
+"""
 _MOST_VISITS = 128
-"""So many slow queries run at once, if the machine allows it; other queries need threads too."""
+"""The most batches of watched queries that run at once, if the machine allows concurrent queries.
+It is limited because other queries need threads too.
+"""
 
 
 @attrs.define(eq=False)
 class _Watch:
     answer: Answer | None
     index: int
-    """The answer covers at least this entry."""
+    """A log index that the machine had applied when it gave `answer`; -1 before the first answer.
+    """
     changed: asyncio.Future[Answer | None]
-    """Gets another answer, or None if the visit has failed."""
+    """Gets the next answer that differs from `answer`, or None if asking the machine has failed."""
 
 
 class WatchedQueries:
-    """The watches of one run of a node. Other threads use only `_due` and `_answered`."""
+    """Keeps the watched queries of one run of a node, and asks them again after each commit.
+
+    It belongs to the event loop. The threads that ask the machine use only `_due` and `_answered`.
+    """
 
     def __init__(self, reads: Reads, applier: Applier, running: Callable[[], Capabilities]) -> None:
         self._reads, self._applier, self._running = reads, applier, running
         self._waiting: dict[bytes, set[_Watch]] = {}
         self._asked: dict[bytes, tuple[int, set[_Watch]]] = {}
-        """Each query under way, with the index and the watches at its start.
+        """For each query under way, the applied log index and the waiting watches when it was
+        asked.
 
         A watch that comes later may already know a newer state, so it waits for the next answer.
         """
         self._due = OrderedDict[bytes, None]()
         self._answered = deque[tuple[bytes, Answer | None]]()
         self._index = -1
-        """The last entry that queries are known to see."""
+        """The highest log index that a query which begins now is known to see."""
         self._following: asyncio.Task[None] | None = None
         self._visiting: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._is_stuck = False
-        """Whether no query has been answered since the timer was set."""
+        """Whether no query has been answered since `_timer` was set, which means that the running
+        ones are slow.
+        """
 
     async def answers(self, query: bytes) -> AsyncGenerator[Answer]:
         """Yield the answer after a read barrier, and again whenever it has changed."""
@@ -69,7 +80,8 @@ class WatchedQueries:
         while True:
             watch = _Watch(last, index, asyncio.get_running_loop().create_future())
             if (answer := await self._wait(query, watch)) is None:
-                try:  # this repairs the state, or raises the error
+                # unlike a batch, `query_bytes` repairs a damaged state, or raises the query's error
+                try:
                     answer = await self._reads.query_bytes(ReadConsistency.EVENTUAL, query)
                 except QueryError as exc:
                     answer = str(exc)
@@ -91,12 +103,15 @@ class WatchedQueries:
             watches.remove(watch)
             if not watches:
                 del self._waiting[query]
-                with suppress(KeyError):  # it is not due, or a visit has taken it
+                with suppress(KeyError):  # the query is not due, or a batch has already taken it
                     self._due.pop(query)
                     del self._asked[query]
 
     async def _follow(self) -> None:
-        """Ask after each commit. It is never cancelled, which would leave the applier a waiter."""
+        """Ask all watched queries again after each commit, for as long as any watch waits.
+
+        This task is never cancelled, because its future would stay among the applier's waiters.
+        """
         try:
             while self._waiting:
                 await self._applier.wait_applied(self._index + 1)
@@ -144,9 +159,13 @@ class WatchedQueries:
         self._timer = asyncio.get_running_loop().call_later(2 * _VISIT_S, self._pass_slow_queries)
 
     def _pass_slow_queries(self) -> None:
-        """Keep a slow query from delaying the answers before it, and the queries after it."""
+        """Deliver the finished answers and start more batches, to get past a slow query.
+
+        A timer calls this on the event loop while batches run.
+        """
         self._deliver()
-        # Doubling gets past many slow queries soon. Many quick ones would gain nothing from it.
+        # If no query was answered, the number of batches doubles, to get past many slow queries
+        # soon. Many quick queries would gain nothing from more threads.
         wanted = len(self._visiting) if self._is_stuck else 1
         for _ in range(min(wanted, len(self._due), _MOST_VISITS - len(self._visiting))):
             self._add_visitor()
@@ -154,25 +173,26 @@ class WatchedQueries:
 
     def _take(self) -> bytes | None:
         try:
-            return self._due.popitem(last=False)[0]  # without a check first: other threads pop too
+            # A check for emptiness would not help, because other threads take queries too.
+            return self._due.popitem(last=False)[0]
         except KeyError:
             return None
 
     def _visit(self, can: Capabilities) -> None:
-        """Ask the queries that are due, in a thread that may call the machine."""
+        """Ask the machine one batch of the due queries; this runs in a thread that may call it."""
         end_s = time.monotonic() + _VISIT_S
         while (query := self._take()) is not None:
             try:
                 # The query may have become due after a new state has replaced this one.
                 answer = _answer_or_text(query, can) if self._running() is can else None
-            except BaseException:  # each of its watches asks again by itself
+            except BaseException:  # each watch of this query then asks the machine by itself
                 answer = None
             self._answered.append((query, answer))
             if time.monotonic() >= end_s:
                 return
 
     def _deliver(self) -> None:
-        for _ in range(len(self._answered)):  # other threads may keep adding
+        for _ in range(len(self._answered)):  # bounded, as other threads keep adding answers
             query, answer = self._answered.popleft()
             index, watches = self._asked.pop(query)
             self._is_stuck = False
