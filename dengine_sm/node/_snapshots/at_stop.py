@@ -21,7 +21,9 @@ from dengine_sm.node._snapshots.when_due import Leaving, Reason, why_due
 from dengine_sm.node._state.machine_manager import MachineManager
 
 _ANSWER_S = 3.0
-"""How long a stopping node waits for a sign of the hosts that remain, before it saves itself."""
+"""How long a stopping node waits for one of the remaining hosts to answer, before it takes the
+snapshot itself.
+"""
 _KEEP_S = 30.0
 """How long a stopping node waits for a local snapshot of a state that it could not publish."""
 _UNPUBLISHED = (
@@ -36,34 +38,39 @@ logger = logging.getLogger("dengine_sm.node")
 
 @attrs.define
 class LastSnapshot:
-    """The last snapshot of one run of a node."""
+    """Takes the snapshot at the stop of a custom machine's node, or leaves it to another node."""
 
     _role: Role
     _manager: MachineManager
     _applier: Applier
     _snapshotter: Snapshotter
     replayed_to: int = 0
-    """Up to this index, the state may rest on a replay by other code than has acknowledged it."""
+    """The log index up to which the node's start has replayed commands. Other code than this node's
+    may have acknowledged those commands.
+    """
     is_left_to_worker: bool = False
-    """Whether the stop has left it to a process that waits for the directory."""
+    """Whether the stop has left the snapshot to a worker that waits for the data directory."""
     has_left: bool = False
-    """Whether `leave` has succeeded."""
+    """Whether `leave` has succeeded, so that the snapshot exists or is left to another node."""
     _joined: set[str] = attrs.Factory(set)
-    """The nodes that were live at the start, unless this one is declared as the service."""
+    """The other nodes that were live at this node's start; empty if this node is declared as the
+    service.
+    """
     _began_s: float = attrs.Factory(time.monotonic)
 
     async def note_start(self) -> None:
-        """Note how the node has come by its state; it has caught up, and does not serve yet."""
+        """Record what the start has replayed and which hosts ran, before the node serves."""
         self.replayed_to = self._applier.received_to
         if (log := self._manager.abilities.cluster) is not None and not self._role.is_service:
-            with suppress(DEngineError):  # then it saves
+            with suppress(DEngineError):  # without the list, this node takes its snapshot itself
                 self._joined = await log.other_nodes()
 
     async def leave(self) -> None:
-        """Take the snapshot, unless it exists or is left to others."""
+        """Take the snapshot of the stop, unless it exists or is left to another host or worker."""
         log, cluster, applier = self._manager.log, self._manager.abilities.cluster, self._applier
         hosts = await self._snapshotter.turns.leave()
-        if log.is_shared:  # the hosts that have left count on this snapshot
+        # Hosts that have stopped earlier rely on this snapshot to cover their commands too.
+        if log.is_shared:
             await applier.wait_applied(log.last_log_id.index)
         saved_index = await self._snapshotter.index_for_all()
         asks_workers = applier.applied.index > saved_index and not self._differs
@@ -82,7 +89,8 @@ class LastSnapshot:
             self.is_left_to_worker = bool(facts.workers)
             return
         if reason is Reason.DIFFERING_ANSWERS:
-            # An index has one snapshot. The proposer accepts nothing by now.
+            # A log index can have only one snapshot, so an empty entry makes a new index. The entry
+            # goes straight to the log, because the proposer accepts nothing by now.
             (batch := Batch()).add_many([b""]).cancel()
             await log.append(batch)
             if batch.error is not None:
@@ -99,7 +107,10 @@ class LastSnapshot:
         return self._manager.exchange is not None and bool(self._manager.exchange.difference)
 
     async def keep_differing_state(self) -> None:
-        """Unless `leave` has succeeded, save on this host a state that no replay would give."""
+        """Take a local snapshot if the hosts have answered differently and `leave` has failed.
+
+        This host's state may be the right one, and no replay would give it back.
+        """
         if self._differs and not self.has_left:
             logger.error(_UNPUBLISHED)
             with suppress(Exception):  # also a bug of the machine, which must not prevent the stop

@@ -26,9 +26,13 @@ class NewestSnapshot:
         self._store = store
         self.snapshot: PublishedSnapshot | None = None
         self.before_interim: PublishedSnapshot | None = None
-        """The newest regular snapshot if the newest snapshot is an interim one; otherwise None."""
+        """The newest snapshot of the retained history, while a newer *interim* snapshot exists,
+        which only shortens a replay; otherwise None.
+        """
         self.installed: LogId | None = None
-        """The last entry of the snapshot that the node's start has verified and installed."""
+        """The id of the last entry in the snapshot that the node's start has verified and
+        installed.
+        """
         self.is_overdue = False
         """Whether a snapshot was due at the start, or was deleted, and none was taken since."""
         self.previous_index = self.previous_regular_index = 0
@@ -46,7 +50,7 @@ class NewestSnapshot:
 
     @property
     def regular(self) -> PublishedSnapshot | None:
-        """The newest snapshot that is not an interim snapshot."""
+        """The newest snapshot, not counting an interim snapshot, which only shortens a replay."""
         return self.before_interim or self.snapshot
 
     @property

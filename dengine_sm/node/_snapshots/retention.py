@@ -1,8 +1,8 @@
 """Deletes the snapshots and the log entries that a node no longer has to retain (NODE-9).
 
 The snapshot that a custom machine takes at a clean stop is no reason to purge. Without a retention,
-up to 16 snapshots stay after it, within `min_log_bytes`, and an embedded log below 1 MiB stays
-whole.
+up to 16 snapshots are kept after a stop, as long as they fit into `min_log_bytes`, and an embedded
+log below 1 MiB stays whole.
 """
 
 from __future__ import annotations
@@ -25,11 +25,17 @@ from dengine_sm.node._state.machine_manager import MachineManager
 from dengine_sm.snapshots import PublishedSnapshot
 
 _RETENTION_S = 10.0
-"""The poll reads the retention this often without a sign of a change, as after a worker's kill."""
+"""`polled_history` reads the retention at least this often, because the retention can change
+without a sign, as when a worker is killed.
+"""
 _SMALL_BYTES = 1 << 20
-"""A stop keeps a smaller log in one file; no larger one, since a start reads that file whole."""
+"""A stop keeps a log below this size whole, in one file. The limit is small, because every start
+reads all of that file.
+"""
 _KEPT_AT_STOP = 16
-"""The snapshot of a stop deletes history only beyond this count, or beyond `min_log_bytes`."""
+"""The most snapshots that are kept after a stop without a retention; fewer are kept if they exceed
+`min_log_bytes`.
+"""
 
 
 class Purger:
@@ -43,13 +49,18 @@ class Purger:
         self.history = role.history or (lambda: config.history)
         """Returns the retention that this node is configured with; it may read files."""
         self.purgeable: Callable[[int], int] = lambda index: index
-        """Is given a log index, and returns how far up to it the backup lets the log be purged."""
+        """Is given the log index up to which the node wants to purge, and returns the index that
+        the backup allows.
+        """
         self.is_last = False
         """Whether the node has begun the snapshot of its stop."""
         self._polled: tuple[object, float, HistorySection] = None, -math.inf, HistorySection()
-        """The version of `history` that the poll has read, when that was, and its value."""
+        """The cache of `polled_history`: the value of `Role.history_version`, the time of the last
+        read, and the retention that was read.
+        """
         self._purges = 0
-        """How many blocks of `least_history` are running."""
+        """How many `with` blocks of `least_history` are running; each belongs to a requested purge.
+        """
         self.space: StoreSpace | None = None
         """The part of a shared log that watches how full its store is."""
         self._cluster = log = manager.abilities.cluster
@@ -58,16 +69,20 @@ class Purger:
             log.count_retained, self.space.wanted = self._count_published, self._wanted
 
     def retention(self, history: Callable[[], HistorySection] | None = None) -> HistorySection:
-        """Return the limits of the history that apply now; `history` replaces `self.history`."""
+        """Return how much history has to be kept now, by this node's and a shared log's retention.
+
+        If `history` is given, it is called for this node's retention in place of `self.history`.
+        """
         if self._purges:
             return HistorySection()
         own, log = (history or self.history)(), self._cluster
         return own if log is None else covering(own, HistorySection(*log.retention[1:]))
 
     def polled_history(self) -> HistorySection:
-        """Return `history()` for the poll, which reads its files only if they may have changed.
+        """Return `history()` from a cache, and read its files only if they may have changed.
 
-        Beside a busy thread, each system call stalls the event loop for 5 ms.
+        The snapshot schedule polls this on the event loop. While another thread computes, each
+        system call stalls the loop for 5 ms.
         """
         version, now_s = self._role.history_version(), time.monotonic()
         if version != self._polled[0] or now_s > self._polled[1] + _RETENTION_S:
@@ -110,7 +125,7 @@ class Purger:
     def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
         """Return how many snapshots are retained now; `log/_retention.py` describes `starts`."""
         limits = self.retention()
-        # A restart is no reason to purge, and neither is a slow command.
+        # The snapshot of a stop, or one that only shortens a slow replay, is no reason to purge.
         if (is_extra or self.is_last) and limits == HistorySection():
             limits = HistorySection(max_bytes=self.min_log_bytes)
             return min(kept_count(limits, starts), _KEPT_AT_STOP)
@@ -142,8 +157,9 @@ class Purger:
         count = published_count(self.retention(), newest.size_bytes, self.min_log_bytes, times_ms)
         if self._purges or log is None or not log.is_mark_extra():
             return count
-        # The snapshot is for a stop or a change of version, so keep as much as `kept_count` does.
-        # Each snapshot with the log after it is estimated to be as large as the newest.
+        # The snapshot is for a stop, a change of version or a slow replay, so keep as much as
+        # `kept_count` does. Each snapshot with the log after it is estimated to be as large as the
+        # newest.
         room_bytes = min(self.min_log_bytes, self._log.max_bytes / 8)
         each_bytes = newest.size_bytes + self._log.bytes_since(newest.previous_regular_index) + 1
         return max(count, min(int(room_bytes // each_bytes), len(times_ms) + 1, _KEPT_AT_STOP))

@@ -27,14 +27,16 @@ from dengine_sm.storage._machine import damage_in
 _POLL_S = 0.5
 _RETRY_S = 30.0
 _PUBLISH_S = 300.0
-"""A slow replay publishes no snapshot sooner after another: etcd keeps each until it compacts."""
+"""The least time after a published snapshot before a slow replay publishes another one. etcd keeps
+every snapshot until it compacts.
+"""
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
 
 @attrs.define
 class SnapshotSchedule:
-    """Takes the snapshots that nobody has asked for, during one run of a node."""
+    """Takes the periodic snapshots of one run of a node, as `why_due` decides."""
 
     _manager: MachineManager
     _applier: Applier
@@ -125,10 +127,13 @@ class SnapshotSchedule:
         return time.monotonic() - self._snapshotter.marked_s >= _PUBLISH_S
 
     async def shorten_replay(self) -> None:
-        """Before a handover, take a snapshot if a replay is slower; the node still serves."""
+        """Take a snapshot if the next primary worker's replay would take longer than that.
+
+        The primary worker calls this just before it stops its node, which still serves.
+        """
         snapshotter = self._snapshotter
         async with self._manager.snapshotting:
-            pass  # a stop would cancel the snapshot that is under way
+            pass  # wait for a snapshot that is under way, which the stop would cancel
         reason = why_due(Handover(snapshotter.replay_s, snapshotter.cost_s))
         if reason and not self._applier.is_stopping:
             try:

@@ -40,7 +40,7 @@ logger = logging.getLogger("dengine_sm.snapshots")
 
 
 class Snapshotter:
-    """Takes a snapshot when it is told to, and then has the history before it purged (NODE-9).
+    """Takes a snapshot on request, and then has the history before it purged (NODE-9).
 
     A temporary node publishes the state of a custom machine only on request, because the code of
     such a node may be edited.
@@ -59,17 +59,23 @@ class Snapshotter:
         self._saved_work_s = self._work_at_mark_s = 0.0
         """The values of `Applier.work_s` at the newest snapshot and at the newest snapshot mark."""
         self.marked_s = time.monotonic()
-        """When the newest snapshot mark was read, for a log that cannot tell its snapshot's age."""
+        """When the newest snapshot mark was read, by `time.monotonic`. It stands in for the age of
+        the newest snapshot on a shared log that cannot tell that age.
+        """
         self.cost_s = 0.0
-        """How long the last snapshot has taken with its trial; an estimate before the first."""
+        """How long taking and testing the last snapshot took; an estimate before the first
+        snapshot.
+        """
         self.required_index = 0
-        """A snapshot is due until a snapshot reaches this log index."""
+        """The log index that a snapshot has to reach after a change of version. Until one does, a
+        snapshot is due.
+        """
         self._tasks: set[asyncio.Task[Any]] = set()
         self._waiting_for_mark: list[asyncio.Future[PublishedSnapshot | None]] = []
 
     @property
     def replay_s(self) -> float:
-        """The time that a start after a kill would spend on commands."""
+        """The time that a start after a kill would now spend on replaying commands."""
         return 0.0 if self._manager.keeps_state else self._applier.work_s - self._saved_work_s
 
     def note_start(self, installed: LogId, load_s: float) -> None:
@@ -77,7 +83,7 @@ class Snapshotter:
         self.newest.installed, self.cost_s = installed, STEPS * load_s
 
     async def adopt_published(self) -> None:
-        """Download the snapshot that another host has taken in place of this one."""
+        """Download the newest published snapshot, so that this host need not take its own."""
         published, machine = await self.newest_for_all(), self._manager.target()
         if published is None or self._shared is None or published.format != format_of(machine):
             return
@@ -94,7 +100,11 @@ class Snapshotter:
             await self.purger.purge_for(published)
 
     def require_in_place(self) -> None:
-        """Stop an idle node whose directory was replaced, before it writes into the new one."""
+        """Raise `StorageError` if the data directory was replaced while the node ran.
+
+        Otherwise an idle node, which appends nothing, could write a snapshot into the new
+        directory.
+        """
         if self._files is not None:
             self._files.require_in_place()
 
@@ -105,13 +115,16 @@ class Snapshotter:
         return newest.metadata if (newest := self.newest.regular) else None
 
     async def require(self, index: int) -> None:
-        """Take a snapshot that reaches an index; after a failure, `run` retries."""
+        """Take a snapshot that reaches `index`; after a failure, `SnapshotSchedule` retries."""
         self.required_index = index
         await self.announce_extra()
         await self.cover(index)
 
     async def index_for_all(self) -> int:
-        """Return where `newest_for_all` ends, after a snapshot that is under way; 0 without one."""
+        """Return the log index of the newest snapshot that any node can install; 0 without one.
+
+        This first waits for a snapshot that is under way.
+        """
         async with self._writing:
             newest = await self.newest_for_all()
         return newest.last_included.index if newest else 0
@@ -123,15 +136,21 @@ class Snapshotter:
         return await self.take(is_alone=True)
 
     async def announce_extra(self) -> None:
-        """Any node may upload the snapshot and purge the log, so all have to know its reason."""
+        """Tell all nodes of a shared log that the next snapshot is no reason to purge history.
+
+        Any node may upload that snapshot and purge the log after it, so all nodes have to know.
+        """
         if (log := self._manager.abilities.cluster) is not None:
             await log.announce_extra_mark()
 
     async def take(self, *, is_alone: bool = False) -> PublishedSnapshot:
-        """Take a snapshot now; of a shared log at its next mark, so that all nodes take the same.
+        """Take a snapshot now, and return it.
+
+        On a shared log, this appends a snapshot mark and takes the snapshot there, so that all
+        nodes take it at the same entry.
 
         Args:
-            is_alone: lets the other nodes skip the mark.
+            is_alone: lets the other nodes skip the snapshot mark.
 
         Raises:
             StorageError, SnapshotError, CommitLogError, NotRunningError: nothing was published.
@@ -140,7 +159,7 @@ class Snapshotter:
             return await self.take_here()
         while True:
             async with self._writing:
-                pass  # marks that come meanwhile are passed over
+                pass  # wait, because a snapshot mark is skipped while another snapshot is written
             if obstacle := self._obstacle():
                 raise SnapshotError(f"{obstacle}; no snapshot was taken")
             taken: asyncio.Future[PublishedSnapshot | None]
@@ -154,7 +173,10 @@ class Snapshotter:
                 return snapshot
 
     async def take_here(self, *, is_interim: bool = False) -> PublishedSnapshot:
-        """Take a snapshot of the present state; a shared log publishes one only at a mark."""
+        """Take a snapshot of the present state, without appending a snapshot mark.
+
+        A shared log publishes the snapshot only if it already has a snapshot mark at that entry.
+        """
         taking: asyncio.Task[PublishedSnapshot]
         taking = self._spawn(self._take(asyncio.Event(), is_interim=is_interim))
         try:
@@ -165,7 +187,7 @@ class Snapshotter:
             raise NotRunningError("the node was stopped; no snapshot was taken") from None
 
     def _obstacle(self) -> str:
-        """Return why the state cannot become a snapshot now; nothing if it can."""
+        """Return why no snapshot can be taken of the state now; empty if one can be taken."""
         if self._manager.machine is None or self._manager.is_rebuilding:
             return "the state is being rebuilt"
         if self._manager.machine is self._manager.overwritten:
@@ -175,7 +197,7 @@ class Snapshotter:
         return ""
 
     async def cover(self, index: int) -> None:
-        """Take a snapshot unless one reaches an index; a failure is only logged."""
+        """Take a snapshot unless the newest one reaches `index`; a failure is only logged."""
         if index > self.newest.index:
             try:
                 await self.take()
@@ -183,7 +205,11 @@ class Snapshotter:
                 logger.warning("no snapshot was taken, the log is kept: %s", exc)
 
     async def at_mark(self) -> None:
-        """Begin a snapshot of exactly this state; return when the state is pinned."""
+        """Begin the snapshot for the snapshot mark that the applier has reached, or skip the mark.
+
+        The applier awaits this call. It returns once the machine has pinned its state, so that
+        later entries cannot get into the snapshot.
+        """
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
         index, log = self._manager.applied.index, self._manager.abilities.cluster
         self._work_at_mark_s, self.marked_s = self._applier.work_s, time.monotonic()
@@ -196,7 +222,8 @@ class Snapshotter:
             return
         pinned = asyncio.Event()
         task = self._spawn(self._take_at_mark(index, pinned))
-        task.add_done_callback(lambda _: self._skip(index))  # unless it has told its checksum
+        # Afterwards the snapshot mark counts as skipped, unless this node has told its checksum.
+        task.add_done_callback(lambda _: self._skip(index))
         task.add_done_callback(lambda done: _hand_on(done, waiting))
         task.add_done_callback(lambda _: pinned.set())
         await pinned.wait()
@@ -209,7 +236,11 @@ class Snapshotter:
             raise
 
     def _decline(self, index: int) -> None:
-        """Keep the next version from waiting for a mark's snapshot; it may then ask again."""
+        """Tell a node of the next version that this host takes no snapshot at a snapshot mark.
+
+        That node then stops waiting, and may ask again. So the notice waits until this host writes
+        no other snapshot, during which it would skip the next snapshot mark too.
+        """
 
         async def when_idle(log: ClusterLog) -> None:
             async with self._writing:
@@ -219,7 +250,7 @@ class Snapshotter:
             self._spawn(when_idle(self.turns.log))
 
     async def skip_mark(self) -> None:
-        """Keep the node that uploads the snapshot from waiting for this one's checksum."""
+        """Skip the present snapshot mark, so that the uploading node does not wait for this one."""
         self._skip(self._manager.applied.index)
 
     def _skip(self, index: int) -> None:
@@ -233,7 +264,7 @@ class Snapshotter:
         return task
 
     async def close(self) -> None:
-        """Cancel what is being written."""
+        """Cancel the snapshots that are being written, and fail the callers that wait for one."""
         settle(self._waiting_for_mark, NotRunningError("the node was stopped"))
         await cancel_all(self._tasks)
 
@@ -243,18 +274,21 @@ class Snapshotter:
             present, newest = self._manager.machine, self.newest.snapshot
             if present and newest and newest.metadata.last_included == present.last_applied():
                 pinned.set()
-                with suppress(SnapshotError):  # then a new one takes its place
+                with suppress(SnapshotError):  # a damaged snapshot is replaced by a new one below
                     await in_thread(newest.verify)
                     self._saved_work_s = self._applier.work_s
                     if is_interim:
                         return newest
                     self.newest.before_interim = None
-                    if self._shared is not None:  # reads alone make it grow
+                    # A shared log grows even without new entries, because read barriers add
+                    # records.
+                    if self._shared is not None:
                         await self._shared.publish_snapshot(newest.metadata, newest.directory)
                         await self._shared.purge(newest.metadata.last_included.index)
                     return newest
             if self._files is not None and not (is_interim or self.purger.keeps_whole_log()):
-                with suppress(StorageError):  # then the entries before it are purged later
+                # Without a new file, the entries before this snapshot are only purged later.
+                with suppress(StorageError):
                     await self._files.begin_file()
             directory = await in_thread(self._store.new_directory, "taken")
             writing: asyncio.Future[bytes] | None = None
@@ -284,7 +318,9 @@ class Snapshotter:
                 self._applier.on_damage(exc)
                 raise
             finally:
-                if writing is not None:  # it must not write into the next snapshot's directory
+                # The machine must stop writing here, because the next snapshot uses this directory
+                # too.
+                if writing is not None:
                     await cancel_all([writing])
                 await in_thread(remove_directory, directory)
             if self._shared is not None and not is_interim:
@@ -303,12 +339,16 @@ class Snapshotter:
     async def _publish(
         self, directory: Path, metadata: SnapshotMetadata, sessions: bytes, length: int | None
     ) -> PublishedSnapshot:
-        """Publish a snapshot; a custom one only if it installs, since the log is purged for it."""
+        """Move a written snapshot into the snapshot store, and return it.
+
+        The snapshot of a custom machine first has to pass a trial install, because the log before
+        it will be purged.
+        """
         if not self._manager.is_custom:
             return await in_thread(self._store.publish, directory, metadata, sessions)
         scratch = await in_thread(self._store.new_directory, "trial")
         try:
-            # The trial gets it as a later start would: with its metadata, and at another path.
+            # The trial gets the snapshot as a start would: with its metadata, and at another path.
             moved = await in_thread(SnapshotStore(scratch).stage, directory, metadata, sessions)
             if await self._trials.check(moved, scratch / "machine", length):
                 self._store.note_verified(moved)

@@ -1,8 +1,9 @@
 """Installs a snapshot in a scratch directory, to see that the machine can read what it wrote.
 
-The node only warns, and purges as usual, if there is no room, if the state is outside its
-directory, or if the machine was given as an instance. If the second machine has emptied the state
-in use (START-2), the node rebuilds that state, and makes no further trial.
+No trial is possible if there is no room, if the state is outside its directory, or if the machine
+was given as an instance. The node then only warns, and purges as usual. If starting the trial's
+machine has emptied the state in use (START-2), the node rebuilds that state, and makes no further
+trial.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from dengine_sm.node._state.machine_manager import OVERWRITTEN, MachineManager
 from dengine_sm.snapshots import PublishedSnapshot
 
 _SPARE_BYTES = 32 << 20
-"""Stays free for the log, which may be on the same disk."""
+"""The disk space that a trial install leaves free for the log, which may be on the same disk."""
 _ELSEWHERE = "its state is not in its directory"
 
 _Start = Callable[[StateMachine], Awaitable[None]]
@@ -42,7 +43,7 @@ logger = logging.getLogger("dengine_sm.snapshots")
 
 
 class NotCheckedError(SnapshotError):
-    """The trial was impossible, which says nothing about the snapshot."""
+    """A trial install was impossible, which says nothing about the snapshot."""
 
 
 async def _start(machine: StateMachine) -> None:
@@ -56,7 +57,10 @@ async def _start(machine: StateMachine) -> None:
 
 
 class Trials:
-    """The trials of a running node, which must not harm the state in use."""
+    """Tests the new snapshots of a running node by installing each in a second machine.
+
+    The second machine must not harm the state in use.
+    """
 
     def __init__(
         self, manager: MachineManager, on_damage: Callable[[CorruptionError], None]
@@ -64,14 +68,16 @@ class Trials:
         self._manager, self._on_damage = manager, on_damage
         self._source = source = manager.source
         self._is_separate = False if source.destroys or source.shares_state else None
-        """Whether each machine has a state of its own in its directory; None until it is seen."""
+        """Whether each instance of the machine keeps a separate state in its own directory; None
+        until a trial has shown that.
+        """
         self._not_checked = ""
 
     async def check(self, snapshot: PublishedSnapshot, directory: Path, length: int | None) -> bool:
         """Verify a snapshot and install it; if no trial is possible, warn once and return False.
 
         Raises:
-            SnapshotError: it is damaged, or does not install.
+            SnapshotError: the snapshot is damaged, or does not install.
         """
         try:
             if self._is_separate is False:
@@ -94,7 +100,11 @@ class Trials:
         return True
 
     async def _start_and_compare(self, machine: StateMachine) -> None:
-        """See by `len()` whether a new machine has the items of the one in use, or deletes them."""
+        """Start a trial's machine, and check that it shares no state with the machine in use.
+
+        The `len()` of both machines shows whether the new one sees the other's items, or has
+        deleted them.
+        """
         async with self._manager.applying:
             before = await in_thread(length_of, live := self._manager.machine)
             await _start(machine)
@@ -110,7 +120,9 @@ class Trials:
                 self._on_damage(CorruptionError(OVERWRITTEN))
             if after != before or self._source.empty_len not in (None, new):
                 self._is_separate = False
-                raise NotCheckedError(_ELSEWHERE)  # it is not stopped, which may delete them too
+                # The new machine is not stopped, because its `stop` may delete the shared items
+                # too.
+                raise NotCheckedError(_ELSEWHERE)
             if new != before:
                 self._is_separate = True
 
@@ -123,9 +135,10 @@ async def try_install(
     length: int | None = None,
     writer: StateMachine | None = None,
 ) -> None:
-    """Fill a new machine from a verified copy, under a new path that is removed afterwards.
+    """Install a verified copy of a snapshot in a new machine, and delete `directory` afterwards.
 
-    `writer` is the machine that wrote it, and `length` was its `len()`, if these are known.
+    If they are known, `writer` is the machine that wrote the snapshot, and `length` was that
+    machine's `len()` at the snapshot.
 
     Raises:
         NotCheckedError: there is no room, or no second machine.
@@ -147,7 +160,7 @@ async def try_install(
                 path=snapshot.directory,
             ) from exc
         finally:
-            with suppress(Exception):  # it is deleted next
+            with suppress(Exception):  # the trial's state is deleted next
                 await in_thread(machine.stop)
     finally:
         await in_thread(source.discard_tree, directory)
@@ -187,7 +200,7 @@ async def _install(
         )
     # The machine gets a copy: it may add or change files, as SQLite does when it opens one.
     copy = snapshot.directory
-    has_one_file = len(await in_thread(os.listdir, copy)) == 2  # and the metadata
+    has_one_file = len(await in_thread(os.listdir, copy)) == 2  # the second file is the metadata
     if not (has_one_file and loads_verified_copy(machine)):
         make_directory(copy := scratch / "snapshot")
         await in_thread(snapshot.copy_to, copy)
@@ -197,7 +210,8 @@ async def _install(
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
     if isinstance(machine, Adapter) and isinstance(writer, Adapter):
         await machine.runner.thread.run(partial(machine.runner.report_differences, writer.runner))
-    # Only "still empty" is certain: a `len()` may be an estimate, and equal states may save apart.
+    # Only a state that is still empty proves a fault: `len()` may be an estimate, and equal states
+    # may give different snapshots.
     if length not in (None, empty_len) and await in_thread(length_of, machine) == empty_len:
         raise SnapshotError(f"len() is {empty_len} afterwards, and was {length} (SNAP-2)")
     if is_reproducible(machine) and metadata.format == own:

@@ -1,10 +1,12 @@
-"""Lets the hosts of a custom machine take snapshots one at a time, and stop without one.
+"""Lets the hosts of a custom machine take snapshots one at a time, so that the others serve.
 
-Each host appends what it is doing to the shared log, so all hosts see the same order. Of several
-that stop at once, the last one in that order therefore finds that none remains.
+Each host appends a duty record, which says what it is doing, to the shared log. So all hosts see
+these records in the same order. A stopping host may leave its snapshot to a host that remains; of
+several hosts that stop at once, the last in that order finds that none remains.
 
-The others wait for the saving host until it has been silent for 30 s, and for ten minutes at most.
-All take a snapshot together if replicas are compared, on request, and when the version changes.
+The other hosts wait for a saving host until it has been silent for 30 s, and for ten minutes at
+most. All hosts take a snapshot together if replicas are compared, on request, and when the version
+changes.
 """
 
 from __future__ import annotations
@@ -22,46 +24,54 @@ from dengine_sm.node._state.machine_manager import MachineManager
 
 _POLL_S = 0.2
 _SILENCE_S = 30.0
-"""A `save` that holds the GIL stops its host's heartbeat, so a silent host keeps its turn."""
+"""How long a saving host keeps its turn without a heartbeat. A `save` that holds the GIL stops the
+heartbeat of a host that is alive.
+"""
 _LONGEST_TURN_S = 600.0
-"""A host whose `save` hangs must not keep the log from being purged."""
+"""The longest wait for other hosts' snapshots, so that a `save` which hangs cannot keep the log
+from being purged.
+"""
 
 
 class Turns:
-    """One host's part; it does nothing for other machines, or on a log without duties."""
+    """Writes this host's duty records, and waits for its turn to take a snapshot.
+
+    It does nothing unless the node runs a custom machine on a `SharedLog`.
+    """
 
     def __init__(self, manager: MachineManager, applier: Applier) -> None:
         self._manager, self._applier, self._abilities = manager, applier, manager.abilities
         self.log: ClusterLog | None = None
-        """The log, once this host has told its duty there."""
+        """The shared log, once `begin` has found that this host takes part in the turns; else None.
+        """
         self._format = ""
         self._silent_s: dict[str, float] = {}
         """For how long each host has been silent while this one has waited for it."""
 
     async def begin(self) -> None:
-        """Tell the other hosts that this one serves; a temporary node does not."""
+        """Tell the other hosts that this host serves; a temporary node tells them nothing."""
         versions, log = self._manager.versions, self._abilities.cluster
         if versions is not None and versions.is_serving and log is not None:
             # Without a format, no other host leaves its last snapshot to this one.
             self.log, self._format = log, "" if is_daemonic() else versions.own
-            with suppress(DEngineError):  # the heartbeat repeats it
+            with suppress(DEngineError):  # the heartbeat repeats the duty record
                 await self._tell(log, Activity.SERVES)
 
     @asynccontextmanager
     async def turn(self, log: ClusterLog) -> AsyncIterator[None]:
-        """Run a block after those of the hosts that have asked earlier."""
+        """Run a block once the hosts that have asked earlier have finished their snapshots."""
         try:
             await self._tell(log, Activity.SAVES)
             with suppress(TimeoutError):
                 async with asyncio.timeout(_LONGEST_TURN_S):
-                    while await self._is_behind_another(log):  # noqa: ASYNC110 - it may be killed
+                    while await self._is_behind_another(log):  # noqa: ASYNC110 - a host may die
                         await asyncio.sleep(_POLL_S)
             yield
         finally:
             await self._tell(log, Activity.SERVES)
 
     async def _tell(self, log: ClusterLog, activity: Activity) -> None:
-        if not self._applier.is_stopping:  # `leave` has the last word
+        if not self._applier.is_stopping:  # no duty record may follow the one of `leave`
             await log.tell_duty(Duty(self._format, activity))
 
     async def _is_behind_another(self, log: ClusterLog) -> bool:
@@ -83,7 +93,10 @@ class Turns:
         return any(name in live and duty.activity != Activity.STOPS for name, duty in duties)
 
     async def leave(self) -> dict[str, bool]:
-        """Say that this host stops; tell of each that remains whether it has the same format."""
+        """Tell the other hosts that this host stops, and return the hosts that keep serving.
+
+        The result says for the name of each host whether it has the same format as this host.
+        """
         if (log := self.log) is None:
             return {}
         await log.tell_duty(Duty(self._format, Activity.STOPS))

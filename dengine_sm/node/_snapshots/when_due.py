@@ -28,15 +28,23 @@ from typing import NamedTuple
 STEPS = 3
 """Taking and testing a snapshot has this many steps: a `save`, a `load` and another `save`."""
 _PER_AGE = 4
-"""The least number of snapshots in the retained time; history is deleted only after a snapshot."""
+"""The least number of snapshots during the time for which history is retained. Old history is
+deleted only after a snapshot.
+"""
 _REPLAY_S = 5.0
 """A slow replay makes a snapshot due only if the replay would take longer than this."""
 _WORK_PER_COST = 4
-"""A slow replay must also take this many times as long as taking and testing a snapshot."""
+"""A slow replay makes a snapshot due only if the replay would take this many times as long as
+taking and testing a snapshot.
+"""
 _HANDOVER_REPLAY_S = 1.0
-"""The next primary worker may replay for this long, or for as long as a `save` would take."""
+"""No snapshot is due before a change of the primary worker if the next one's replay takes less than
+this time, or less than a `save`.
+"""
 _SCRIPT_S = 60.0
-"""A node that has run for longer than this does not count as a script."""
+"""A node that has run for longer than this does not count as a script, which may leave the snapshot
+of its stop to other hosts.
+"""
 
 
 class Reason(Enum):
@@ -47,7 +55,9 @@ class Reason(Enum):
     SPACE = auto()
     """The log's store is full, or the records since the last snapshot take a third of its room."""
     LOST = auto()
-    """Snapshots were lost, so only the state has what came before the log's first entry."""
+    """Snapshots were lost, so no snapshot reaches the log's first entry, and the state could not be
+    rebuilt.
+    """
     LOG_GROWTH = auto()
     """The log since the last snapshot is larger than that snapshot, and than `min_log_bytes`."""
     AGE = auto()
@@ -59,13 +69,18 @@ class Reason(Enum):
     STOP = auto()
     """The node of a custom machine stops with commands that no published snapshot covers."""
     STOP_UNLESS_HOST_LIVES = auto()
-    """As for `STOP`, but the node leaves the snapshot to another host if that host answers."""
+    """The node of a custom machine stops with commands that no published snapshot covers, but
+    leaves the snapshot to another host if that host answers.
+    """
     DIFFERING_ANSWERS = auto()
     """The last host stops after hosts have answered differently, so the snapshot may be wrong."""
 
 
 class Serving(NamedTuple):
-    """The facts about a node that serves. The last snapshot is the newest that is not interim."""
+    """The facts from which `why_due` decides while a node serves.
+
+    In the fields, "the last snapshot" is the newest snapshot that is not an interim one.
+    """
 
     snapshot_index: int
     """The log index of the newest snapshot, which may be an interim one; 0 without a snapshot."""
@@ -87,7 +102,7 @@ class Serving(NamedTuple):
     age_s: float
     """The age of the last snapshot; 0 if no entry follows the newest snapshot."""
     max_age_s: float
-    """The retained time; 0 if the retention has no limit of time."""
+    """For how long history is retained; 0 if the retention has no limit of time."""
     replay_s: float
     """The time that a start after a kill would spend on commands."""
     cost_s: float
@@ -95,7 +110,10 @@ class Serving(NamedTuple):
 
 
 class Handover(NamedTuple):
-    """The facts before another worker takes the node over; `Serving` has the same two fields."""
+    """The facts from which `why_due` decides before another worker takes the node over.
+
+    They are the time that a replay would take, and the time of taking and testing a snapshot.
+    """
 
     replay_s: float
     cost_s: float
@@ -124,7 +142,9 @@ class Leaving(NamedTuple):
     workers: Sequence[bool]
     """For each worker that may load this node's state next, whether it has the same code."""
     has_joined: bool
-    """Whether this node is not declared as the service, and a remaining host ran before it."""
+    """Whether this node may be a script that has joined a running cluster: it is not declared as
+    the service, and a host that keeps serving was live before it started.
+    """
     run_s: float
     """The time since this node has started."""
     answers_differ: bool
