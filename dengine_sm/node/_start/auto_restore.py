@@ -9,18 +9,18 @@ restores it, and the others wait.
 The restore reads the newest snapshot and the log after it. Earlier history stays in the backup.
 Each takeover uses two branch numbers, of which the first stays empty; see `Takeover`.
 
-Before it asks for the backup, the new instance checks its server's port and certificates, and
+Before it takes the backup over, the new instance checks its server's port and certificates, and
 starts a node on a copy of the data. So a damaged backup, an unreadable state or a bad deploy leaves
 the old instance alone. That trial doubles the time of the start. It is left out if the old instance
 has stopped cleanly, unless the schema of a `Machine` was edited.
 
 The old instance of a custom machine uploads a snapshot after its last commits, so that the new code
-need not replay them. That one comes after the trial.
+need not replay them. That snapshot is taken after the trial, which therefore does not test it.
 
-A displaced instance does not exit, because its replacement would take the backup over in turn. If
-it could not hand over, the new instance has everything up to its last `shipped_index`. Its
-directory keeps the lost commits, after the position that the new instance has logged, and `history`
-lists them.
+An instance that has lost its backup does not exit, because it would be restarted, and would take
+the backup over in turn. If the old instance could not hand over, the new instance has everything up
+to the old one's last `shipped_index`. The old instance's directory keeps the lost commits, after
+the position that the new instance has logged, and `history` lists them.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from dengine_sm.node._state.data_directory import DataDirectory
 
 
 def check_setting(config: NodeConfig, has_own_log: bool) -> None:
-    """Raise `ConfigError` if the setting is on, and cannot work."""
+    """Raise `ConfigError` if `auto_restore` is on with a log or a backup that cannot support it."""
     backup = config.backup
     if backup.auto_restore and not has_own_log:
         raise ConfigError(
@@ -66,12 +66,12 @@ def check_setting(config: NodeConfig, has_own_log: bool) -> None:
 
 
 def settings_of(schema: bytes, history: HistorySection) -> dict[str, Any]:
-    """Return what a backup keeps of its writer, since the directory may be lost."""
+    """Return the node's settings that its backup stores, because the directory may be lost."""
     return {"schema": schema, "history": attrs.astuple(history)}
 
 
 def trial_config(config: NodeConfig, data_dir: Path) -> NodeConfig:
-    """Return the configuration of a node that starts on a copy, and acts on nothing else."""
+    """Return the configuration for a trial start on a copy, without tasks and without a backup."""
     node = attrs.evolve(config.node, data_dir=data_dir, run_tasks=False)
     return attrs.evolve(config, node=node, backup=BackupSection("off"))
 
@@ -88,14 +88,14 @@ async def restore_if_empty(
 
     Args:
         where: the backup's target.
-        directory: not open yet.
-        source: of the state machine.
-        schema: a digest of that of a `Machine`; otherwise empty.
+        directory: the node's data directory, which is not open yet.
+        source: makes the node's state machines.
+        schema: the digest of a `Machine`'s schema; empty for any other machine.
         try_start: starts and stops a node on another directory.
-        role: of the node.
+        role: the node's role.
 
     Returns:
-        Whether it has taken a backup over.
+        Whether a backup was restored and taken over.
     """
     if not await in_thread(directory.lock_if_unfilled):
         return False
@@ -110,7 +110,8 @@ async def restore_if_empty(
     except asyncio.CancelledError:
         restore.is_cancelled.set()
         if restore.may_write.is_set():
-            with suppress(Exception):  # the lock must outlast the thread's writes
+            # Wait for the thread, because the directory has to stay locked while the thread writes.
+            with suppress(Exception):
                 await restoring
         restoring.cancel()  # the target may never answer
         raise
@@ -132,16 +133,20 @@ class _Restore:
     _role: Role
     _loop: asyncio.AbstractEventLoop = attrs.Factory(asyncio.get_running_loop)
     _silent: set[int] = attrs.Factory(set)
-    """Passes from the `Takeover` of one attempt to the next."""
+    """The backup's branches whose writers have not answered. Each attempt passes the set to its
+    `Takeover`, so that it does not wait for those writers again.
+    """
     is_cancelled: threading.Event = attrs.Factory(threading.Event)
     may_write: threading.Event = attrs.Factory(threading.Event)
 
     def attempt(self) -> bool:
-        """Take the backup over; tell whether there is one."""
+        """Restore the backup and take it over; return False if the target has no backup."""
         with closing(open_target(self._where)) as target:
             if not has_backup(target):
                 return False
-            self.may_write.set()  # first, so that a cancellation is either seen here, or waits
+            # This flag is set before the check, so that a cancellation is either seen here, or sees
+            # the flag and waits for this thread's writes.
+            self.may_write.set()
             self._check_cancelled()
             with self._directory.restoring() as scratch:
                 self._take_over(Takeover(target, scratch, self._check_cancelled, self._silent))
@@ -165,7 +170,7 @@ class _Restore:
         check_formats(self._source, self._directory.path)
 
     def _rehearse(self, copy: Path) -> None:
-        """Let a start fail while the previous instance still has the backup."""
+        """Try a start on a copy, so that a failure leaves the backup with the previous instance."""
         try:
             DataDirectory(copy).expect("", self._directory.format)
             asyncio.run_coroutine_threadsafe(self._try_start(copy), self._loop).result()
@@ -175,9 +180,12 @@ class _Restore:
 
 
 class Fence:
-    """Stands before the log, and refuses appends as a full disk does once the backup is lost.
+    """Wraps the log, and refuses the node's appends once another instance takes the backup over.
 
-    It implements `Gate` of `_backup/protocols.py`.
+    Under `auto_restore`, the `Proposer` appends through this object, and commands then fail as on a
+    full disk. It is the `Gate` of `_backup/protocols.py`, and lives only in memory. It is not the
+    fence of `_backup/takeover.py`, which is a record that the new instance creates in the backup's
+    target.
     """
 
     def __init__(
@@ -194,17 +202,18 @@ class Fence:
 
     @property
     def is_refusing(self) -> bool:
-        """Whether the backup is being handed over, or is lost."""
+        """Whether this node is handing its backup over to another instance, or has lost it."""
         return self.is_closed or self._shipper().is_displaced
 
     @property
     def max_append_bytes(self) -> int:
-        """That of the log."""
+        """The most bytes of commands that the wrapped log takes in one append."""
         return self._log.max_append_bytes
 
     async def append(self, batch: Batch) -> None:
-        """Append a batch, or fail it."""
-        # The backup's thread sets `is_closed`, and then reads the count. So the count comes first.
+        """Append a batch to the log, or fail the batch if this node has lost its backup."""
+        # The backup's thread sets `is_closed`, and then waits until `appends` is 0. Counting before
+        # the check ensures that this append either sees the flag or is waited for.
         self.appends += 1
         try:
             if self.is_refusing:
@@ -218,7 +227,7 @@ class Fence:
             self.appends -= 1
 
     def check(self) -> None:
-        """Refuse a start without the backup."""
+        """Raise `CommitLogError` if another instance has the backup, so that the start fails."""
         if self.is_refusing:
             raise self._refusal()
 

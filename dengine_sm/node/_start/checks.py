@@ -31,7 +31,7 @@ def check_directory(
 ) -> bool:
     """Refuse a directory that the node cannot use; tell whether its log must be migrated.
 
-    Without `source`, the directory may be that of any machine.
+    If `source` is None, the formats of the machine's data are not checked.
     """
     path, segmented = directory.path, abilities.segments
     is_embedded = segmented is not None and segmented.segment_directory == directory.log
@@ -42,7 +42,8 @@ def check_directory(
     elif is_embedded:
         formats.refuse_foreign(path)
     if source is not None:
-        # A cache says nothing about the log that is at its URL now; the header does.
+        # The cache directory of a URL may stem from an earlier log at that URL. So the kind of
+        # machine is checked against the log's header, and not against the cache.
         asks_log = CACHE_NAME.fullmatch(path.name) and abilities.cluster
         check_formats(source, path, checks_kind=not asks_log)
     return is_old and is_embedded
@@ -62,14 +63,17 @@ def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = 
 
 
 def _is_of_a_built_in(data_dir: Path, source: MachineSource, format: str) -> bool:
-    """Tell whether another backend has stored the state, or the class that the format names."""
+    """Tell whether a built-in machine has stored the state, and not the machine of `source`.
+
+    The recorded backend is then an installed plugin, or the `Machine` class that the format names.
+    """
     name = stored_by(data_dir)
     known = (*installed_entry_points(GROUP).names, data_name_in(format))
     return name != source.name and name.partition(ON)[0].rpartition(".")[2] in known
 
 
 def check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
-    """Refuse the data of another kind of machine: this one would reject all its commands."""
+    """Refuse the data of another kind of machine, whose commands this machine would all reject."""
     old, new = format.partition("/")[0], readable[0].partition("/")[0]
     # 0.5.0 stored a custom machine without the prefix that `new` may have.
     if format and old not in (new, as_declared(new)) and format not in readable:
@@ -81,7 +85,7 @@ def check_kind(readable: list[str], source: MachineSource, path: Path, format: s
 
 
 def refuse_namesake(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
-    """Refuse the data of a built-in machine to a custom one that has only taken its name."""
+    """Refuse a built-in machine's data to a custom machine whose format only has the same name."""
     if format == newest_built_in(format) and as_declared(readable[0]) != readable[0]:
         raise ConfigError(
             f"{path}: holds the data of the built-in format {format!r}, and {source.name!r} is a "

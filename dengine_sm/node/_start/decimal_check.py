@@ -1,6 +1,7 @@
 """Warns if a custom state machine computes in another `decimal` context than its program.
 
-The node cannot give it the program's context, because that would change the replay of its log.
+The node cannot give the machine the program's context, because that would change what a replay of
+its log gives.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ _WARNING = (
 
 
 def check_decimal_context(machine: object) -> None:
-    """Compare the contexts in the thread that applies, before that applies another command."""
+    """Warn if the machine's `decimal` context differs from the program's.
+
+    The comparison runs in the thread that applies commands, before the next command.
+    """
     cls = machine.runner.cls if isinstance(machine, Adapter) else type(machine)
     expected = _settings(service_context())
 
@@ -39,7 +43,8 @@ def check_decimal_context(machine: object) -> None:
         with suppress(DEngineError):  # the machine has failed, which the node reports
             machine.runner.thread.begin(compare, lambda _: None)
     else:
-        copy_context().run(compare)  # see `service_context`
+        # In a copy, because `getcontext` may create a context; see `service_context`.
+        copy_context().run(compare)
 
 
 def _settings(context: decimal.Context) -> set[str]:

@@ -19,7 +19,7 @@ from dengine_sm.node._start.log_identity import check_create
 
 
 def problems_of_start(node: Node) -> Iterator[str]:
-    """Yield what a start would refuse of a node that was built."""
+    """Yield the reasons for which a node that is built, but not started, would refuse to start."""
     core = core_of(node)
     for check in (
         _check_directory,

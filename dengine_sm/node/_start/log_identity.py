@@ -1,4 +1,4 @@
-"""Checks which log is at a node's URL before the node opens it, and keeps caches tidy."""
+"""Checks which log is at a node's URL before the node opens it, and deletes unused caches."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def replaced_log() -> DataLossError:
 
 
 def check_create(config: NodeConfig, abilities: LogAbilities) -> None:
-    """Refuse `create = false` for a log that cannot follow it."""
+    """Refuse `create = false` for a log that cannot tell whether it exists."""
     if not config.log.create and abilities.cluster is None:
         raise ConfigError(
             f"log.create: the log {config.log.engine!r} cannot tell whether it exists; for a data "
@@ -43,9 +43,9 @@ async def check_log_identity(
     """Refuse to create a log where that is forbidden, and set the cache of another log aside.
 
     Args:
-        config: of the node.
-        abilities: of the log, which is not open.
-        directory: locked.
+        config: the node's configuration.
+        abilities: what the log can do; the log is not open yet.
+        directory: the node's data directory, which is locked.
         known: the identity of the log that this process has used before, if any.
     """
     if is_cache(config):
@@ -61,7 +61,8 @@ async def check_log_identity(
     try:
         found = await asked.find_identity(known or cached)
     except CommitLogError:
-        if config.log.create and cached:  # the log checks this identity, and names the cause
+        # Opening the log checks the cached identity too, and its error names the cause.
+        if config.log.create and cached:
             return
         raise
     if known and found != known:
@@ -77,7 +78,7 @@ async def check_log_identity(
 
 
 def _set_aside(directory: DataDirectory, name: str) -> None:
-    """Keep the files of the earlier log: if that was lost by accident, they are its last copy."""
+    """Move the cache of a replaced log aside, because it may be that log's last copy."""
     path = directory.path
     kept = path.with_name(f"{path.name}-old-{time.time_ns()}")
     with storage_errors(path, "set aside"):
@@ -102,7 +103,7 @@ def _delete_unused(directory: DataDirectory) -> None:
         with suppress(OSError, StorageError):  # in use, or another process is deleting it
             if other == directory.path or not CACHE_NAME.fullmatch(other.name):
                 continue
-            if (other / DIVERGED).exists():  # it may be the only right copy
+            if (other / DIVERGED).exists():  # a diverged state may be the only right copy
                 continue
             if max(one.stat().st_mtime for one in (other, *other.glob("log/PLACE"))) < limit_s:
                 (lock := DirectoryLock(other)).acquire()

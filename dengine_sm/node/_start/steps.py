@@ -50,7 +50,7 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 async def start(core: NodeCore, shutdown_event: asyncio.Event | None = None) -> None:
-    """Open log and state, apply what is committed, and accept proposals; may be repeated."""
+    """Open the log and the state, catch up, and accept commands; do nothing if the node runs."""
     async with core.life:
         if not core.stopped.is_set():
             return
@@ -86,7 +86,8 @@ async def start(core: NodeCore, shutdown_event: asyncio.Event | None = None) -> 
 
 async def _restore(core: NodeCore) -> bool:
     """Restore an empty directory under `auto_restore`; tell whether a backup was taken over."""
-    if is_cache(core.config):  # its folder may have been deleted since the configuration was made
+    # The folder of the caches may have been deleted since the configuration was made.
+    if is_cache(core.config):
         with storage_errors(core.directory.path.parent, "create"):
             make_private(core.directory.path.parent)
     if core.fence is None:
@@ -99,7 +100,8 @@ async def _try_start(core: NodeCore, data_dir: Path) -> None:
     """Start and stop a second node on a copy of the data, before the backup is taken over."""
     config = trial_config(core.config, data_dir)
     log = checked_log(config.log.engine, config)
-    role = Role(is_trial=True, waiting_workers=lambda: [True])  # it needs no snapshot at its stop
+    # Claiming that a worker with the same code waits spares the trial the snapshot at its stop.
+    role = Role(is_trial=True, waiting_workers=lambda: [True])
     await start(trial := NodeCore(core.source, log, config, core.clock_source, role))
     await trial.stop()
 
@@ -120,7 +122,7 @@ async def _open_directory(core: NodeCore) -> None:
 
 
 async def _open_log(core: NodeCore) -> None:
-    """Open the log, unless it or the backup belongs to other data."""
+    """Open the log; raise if the log or the backup belongs to other data than the directory's."""
     await check_log_identity(core.config, core.log_abilities, core.directory, core.role.known_log)
     if not core.role.is_copy and core.log_abilities.is_embedded_in(core.directory.path):
         await core.shipper.open()
@@ -158,7 +160,8 @@ async def _start_applying(core: NodeCore) -> LogId:
     """Catch up with the log; return the last entry that was applied by then."""
     config, applier, snapshotter = core.config, core.applier, core.snapshotter
     applied = core.manager.applied
-    # Entries before an evaluator's start may be of an older format, whose snapshots differ.
+    # A `Machine` skips snapshot marks until its evaluator has started. Earlier entries may be of an
+    # older format, whose snapshots would differ from this node's.
     applier.at_mark = snapshotter.skip_mark if core.manager.evaluates else snapshotter.at_mark
     if (versions := core.manager.versions) is not None:
         versions.is_trial = core.role.is_trial
@@ -192,7 +195,10 @@ async def _catch_up(core: NodeCore, applied: LogId) -> None:
 
 
 async def _accept_commands(core: NodeCore) -> bool:
-    """Start proposing, and put this code into effect; tell whether that needed a snapshot."""
+    """Start the proposer, and commit this code's version, settings or schema to the log.
+
+    Return whether a custom machine's change of version has required a snapshot.
+    """
     as_stored = escape if core.manager.is_custom else core.running().upgrade_commands
     for queue in core.proposer.queues:
         core.spawn(core.proposer.run(queue, as_stored))
@@ -210,7 +216,10 @@ async def _accept_commands(core: NodeCore) -> bool:
 
 
 async def _change_version(core: NodeCore) -> bool:
-    """Bring the log to the version of a custom machine; a tool leaves a shared log as it is."""
+    """Bring the log to a custom machine's version; tell whether that has required a snapshot.
+
+    A temporary node leaves the version as it is, and so does a node on a copy with a shared log.
+    """
     if core.upgrade is None:
         return False
     if core.role.is_temporary or (core.role.is_copy and core.shared is not None):
@@ -252,7 +261,9 @@ async def _start_evaluator(core: NodeCore) -> None:
             await core.proposer.propose(b"")
             if core.applier.next_deadline() <= core.applier.times[1]:
                 await core.committer.propose_many([b""])
-    if core.fence is None:  # otherwise another instance may be running them by now
+    # Under `auto_restore`, another instance may be running the tasks by now. So `_start_backup`
+    # starts them, once this node is known to own the backup.
+    if core.fence is None:
         _start_tasks(core)
 
 
@@ -291,20 +302,28 @@ async def _repeat_settings(core: NodeCore) -> None:
 
 
 async def _start_backup(core: NodeCore, has_upgraded: bool) -> None:
-    """Start shipping the log, and the tasks that have waited for the backup's ownership."""
+    """Start the continuous backup; under `auto_restore`, also start the machine's tasks.
+
+    The tasks have waited until this node is known to own the backup.
+    """
     await core.shipper.start(format_of(core.running().machine))
     if core.fence is not None:
-        core.fence.check()  # it may have been taken over while no node ran here
+        core.fence.check()  # the backup may have been taken over while no node ran here
         _start_tasks(core)
         core.spawn(_stand_down_when_displaced(core))
     if has_upgraded:
-        with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
+        # The backup keeps trying in the background, and reports an outage itself.
+        with suppress(StorageError, TimeoutError):
             await asyncio.wait_for(core.shipper.flush(), ANSWER_S)
 
 
 async def _stand_down_when_displaced(core: NodeCore) -> None:
-    """Run no more jobs, but keep running. After an exit, a restart would take over."""
-    while not core.is_replaced():  # noqa: ASYNC110 - a thread sets it
+    """End the node's timers and tasks once another instance has taken the backup over.
+
+    The process keeps running, because after an exit it would be restarted, and would take the
+    backup over in turn.
+    """
+    while not core.is_replaced():  # noqa: ASYNC110 - the backup's thread sets the flag
         await asyncio.sleep(_DISPLACED_POLL_S)
     await core.end_jobs(0)
 
