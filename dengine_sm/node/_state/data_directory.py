@@ -71,12 +71,15 @@ from dengine_sm.storage._descriptors import sync_state
 MOVED = "MOVED"
 _RESTORING = "RESTORING"
 DIVERGED = ".diverged"
-"""Its dot makes earlier releases ignore it."""
+"""The name of the file that records a diverged state. Its dot makes earlier releases ignore it."""
 
 
 @attrs.frozen
 class _Record:
-    """The content of STATE: version 3 with `opened_by`, else 2 with `sessions`, else 1."""
+    """The content of the file STATE, which says which state is in use and how it was left.
+
+    It is stored as version 3 if it has `opened_by`, else as 2 if it has `sessions`, else as 1.
+    """
 
     name: str
     backend: str
@@ -85,30 +88,37 @@ class _Record:
     device: int
     inode: int
     format: str = ""
-    """Of the machine's snapshots; for a custom machine, the version of the log at the state."""
+    """The format of the machine's snapshots; for a custom machine, the log's version at the state's
+    last entry.
+    """
     term: int = 0
     index: int = 0
-    """Of an entry that was applied here."""
+    """The log index of an entry that was applied in this directory; `term` is that entry's term."""
     sessions: bytes = attrs.field(default=b"", kw_only=True)
     """The session table at an entry that the state has durably applied."""
     opened_by: str = attrs.field(default="", kw_only=True)
-    """The version that has opened the state's files, while the log still has another."""
+    """The version of the code that has opened the state's files, while the log still has another
+    version; otherwise empty.
+    """
 
 
 class DataDirectory:
-    """The directory of one node."""
+    """Locks the data directory of a node, and keeps its record of which state is in use."""
 
     def __init__(self, path: Path, *, is_cache: bool = False) -> None:
         self.path = path
-        # A cache may be deleted while a node runs, and another node may begin at its path. With
-        # other numbers, the first one cannot write into the state of the second.
+        # A cache may be deleted while a node runs, and another node may begin at its path. So a
+        # cache numbers its states from a random start, and the first node cannot write into the
+        # state of the second.
         self._before_first = secrets.randbelow(10**9) if is_cache else 0
         self.log = path / "log"
         self.snapshots = path / "snapshots"
         self.is_new = False
         """Whether the directory held nothing when it was opened."""
         self.is_restored = False
-        """Whether `restore` or `recover` has filled it, and no node has started on it since."""
+        """Whether `restore` or `recover` has filled the directory, and no node has started on it
+        since.
+        """
         self._lock, self._is_locked = DirectoryLock(path), False
         self._record: _Record | None = None
 
@@ -116,15 +126,16 @@ class DataDirectory:
         """Lock the directory, and find out which state is in use.
 
         Raises:
-            DataLossError: it is empty, and must not be.
-            StorageError: another node uses it, its data was moved, or the disk refused.
+            DataLossError: the directory is empty, and `require_data` is set.
+            StorageError: another node uses the directory, its data was moved, or the disk refused.
         """
         with storage_errors(self.path, "open"):
             self.check_required(require_data)
             self._create_and_lock()
             if not ignores_move:
                 self.refuse_moved()
-            self.is_new = self.is_empty()  # under the lock: another node may have filled it
+            # This is decided under the lock, because another node may have filled the directory.
+            self.is_new = self.is_empty()
             has_run = self.states() or (self.path / "CLUSTER_ID").exists()
             self.is_restored = (self.log / "SYNCED").exists() and not has_run
         self._find_state()
@@ -132,24 +143,27 @@ class DataDirectory:
     def _create_and_lock(self) -> None:
         if not self._is_locked:
             make_directory(self.path)
-            with suppress(PermissionError):  # then it was not created by a node that was killed
+            # A node that was killed may have created the directory without syncing its parent. A
+            # parent that this user cannot open is taken to need no such sync.
+            with suppress(PermissionError):
                 sync_path(self.path.parent)
             self._lock.acquire()
             self._is_locked = True
 
     def is_unfilled(self) -> bool:
-        """Tell whether it is empty or half restored."""
-        # In this order, a restore that another process begins meanwhile is not taken for data.
+        """Tell whether the directory is empty, or holds only an unfinished restore."""
+        # Emptiness is checked first. A restore creates its marker before any data, so a restore
+        # that another process begins between the two checks is not taken for data.
         return self.is_empty() or self._is_half_restored()
 
     def _is_half_restored(self) -> bool:
-        # Once a node has run here, a directory of that name is the user's.
+        # Once a node has run here, a directory with the name RESTORING is the user's own.
         return os.path.isdir(self.path / _RESTORING) and not os.path.exists(
             self.path / "CLUSTER_ID"
         )
 
     def lock_if_unfilled(self) -> bool:
-        """Return `is_unfilled`; if that holds, the directory is locked until `close`."""
+        """Tell whether the directory is empty or half restored; if so, lock it until `close`."""
         with storage_errors(self.path, "open"):
             if not self.is_unfilled():
                 return False
@@ -158,7 +172,10 @@ class DataDirectory:
 
     @contextmanager
     def restoring(self) -> Iterator[Path]:
-        """Yield a scratch directory; what the block writes counts only if it ends without error."""
+        """Mark the directory as half restored during a block, and yield a scratch directory.
+
+        If the block raises, what it has restored is deleted.
+        """
         marker = self.path / _RESTORING
         with storage_errors(self.path, "restore"):
             make_directory(marker)
@@ -172,26 +189,31 @@ class DataDirectory:
                 sync_path(self.path)
                 remove_directory(marker)
                 raise
-            # This is durable before the first commit, which a repeated restore would discard.
+            # The marker's removal is synced before the node commits anything. If the marker came
+            # back after a crash, a repeated restore would discard those commits.
             remove_directory(marker)
             sync_path(self.path)
 
     def discard_restored(self) -> None:
-        """Delete what a restore has written into it; it was empty before."""
+        """Delete what a restore has written into the directory, which was empty before."""
         store = SnapshotStore(self.snapshots)
         for path in (*segment_paths(self.log), self.log / "SYNCED"):
             path.unlink(missing_ok=True)
         for path in (*self.path.glob("log-????????.new"), *store.paths()):
             remove_directory(path)
         store.open()
-        with suppress(OSError):  # it is a link or a mount point, or has others' files
+        # `snapshots/` may be a link or a mount point, or have other programs' files.
+        with suppress(OSError):
             store.directory.rmdir()
         for name in ("STATE", NOTE_FILE):
             (self.path / name).unlink(missing_ok=True)
         self._record = None
 
     def check_required(self, require_data: bool, backup: str = "") -> None:
-        """Raise `DataLossError` if it is empty, and must not be; `backup` may have its data."""
+        """Raise `DataLossError` if `require_data` is set and the directory is empty.
+
+        If `backup` names a target, the error says how to restore the directory from there.
+        """
         if require_data and self.is_empty():
             text = (
                 f"{self.path}: holds no data, but [node] require_data is set: is a volume not "
@@ -206,15 +228,15 @@ class DataDirectory:
         """Keep nodes out of the directory, and find out which state is in use; write nothing.
 
         Raises:
-            DataLossError: it is empty.
-            StorageError: a node uses it, or the disk refused.
+            DataLossError: the directory is empty.
+            StorageError: a node uses the directory, or the disk refused.
         """
         self.refuse_empty()
         self._lock.acquire(is_reader=True)
         self._find_state()
 
     def refuse_moved(self) -> None:
-        """Raise `StorageError` if its data was moved to a shared log, or is being put here."""
+        """Raise `StorageError` if the directory is half restored, or its data was moved away."""
         if self._is_half_restored():
             raise StorageError(
                 f"{self.path}: its restore has not finished. Empty it, or start with its backup "
@@ -226,7 +248,10 @@ class DataDirectory:
             raise StorageError(f"{self.path}: {reason}", path=self.path)
 
     def note_divergence(self, error: StateDivergenceError) -> None:
-        """Keep nodes from starting here: one would replace the state by the others' snapshot."""
+        """Record a diverged state in a file that keeps nodes from starting in this directory.
+
+        A start would replace the state, which may be the right one, by the other nodes' snapshot.
+        """
         with suppress(StorageError):
             write_file(self.path / DIVERGED, encode([str(error), *attrs.astuple(error.log_id)]))
 
@@ -238,7 +263,7 @@ class DataDirectory:
             raise StateDivergenceError(f"{text}. {advice}", log_id=LogId(term, index))
 
     def refuse_empty(self) -> None:
-        """Raise `DataLossError` if it holds no data."""
+        """Raise `DataLossError` if the directory holds no data."""
         with storage_errors(self.path, "open"):
             if self.is_empty():
                 text = f"{self.path}: holds no data, expected a node's directory"
@@ -252,11 +277,11 @@ class DataDirectory:
         self._record = _read_record(self.path) or self._record
 
     def is_empty(self) -> bool:
-        """Tell whether it holds no data, or does not exist."""
+        """Tell whether the directory holds no data, or does not exist."""
         return not self.path.is_dir() or not any(map(self._is_data, self.path.iterdir()))
 
     def _is_data(self, path: Path) -> bool:
-        if path in (self.log, self.snapshots) and path.is_dir():  # such as an empty volume
+        if path in (self.log, self.snapshots) and path.is_dir():  # it may be an empty volume
             return any(self._is_data(one) and not is_unfinished(one) for one in path.iterdir())
         return not (path.name == "LOCK" or path.suffix in (".new", ".tmp") or is_clutter(path.name))
 
@@ -266,7 +291,7 @@ class DataDirectory:
         self._is_locked = False
 
     def cluster_id(self) -> int:
-        """Return the id of the store; it gets a new one if the file is missing or damaged."""
+        """Return the id in the file CLUSTER_ID; create one if the file is missing or damaged."""
         path = self.path / "CLUSTER_ID"
         with suppress(StorageError, ValueError):
             match decode(read_file(path)):
@@ -280,7 +305,10 @@ class DataDirectory:
     # The state
 
     def states(self) -> list[Path]:
-        """Return the states that a node created; others' directories may have such names too."""
+        """Return the state directories that a node has created, the oldest first.
+
+        Other programs' directories may have names like `state-1` too, and are left out.
+        """
         listed = self._listed()
         paths = [
             path
@@ -318,12 +346,12 @@ class DataDirectory:
 
     @property
     def sessions(self) -> bytes:
-        """The saved session table; nothing if the state in use has never had a session's entry."""
+        """The saved session table; empty bytes if the state in use has never had a session."""
         return self._record.sessions if self._record else b""
 
     @property
     def reached(self) -> LogId:
-        """An entry that was applied here; a log that ends before it has lost something."""
+        """The id of an entry that was applied here; a log that ends before it has lost entries."""
         return _reached(self._record)
 
     def why_not_reusable(
@@ -356,7 +384,10 @@ class DataDirectory:
         return None
 
     def was_opened_since_boot(self) -> bool:
-        """Tell whether a node runs on these very files, or was killed since the last boot."""
+        """Tell whether a node has opened this state since the last boot, and has not closed it.
+
+        That node still runs or was killed. A copy of the state's files does not count.
+        """
         with suppress(OSError, StorageError):
             if (record := _read_record(self.path)) and record.boot_id and not record.was_closed:
                 status = (self.path / record.name).stat()
@@ -365,10 +396,10 @@ class DataDirectory:
         return False
 
     def readable_state(self, backend: str, survives: Survives, needs_identity: bool) -> Path:
-        """Return the state in use, without the lock.
+        """Return the directory of the state in use, without taking the lock.
 
         Raises:
-            StorageError: a node would rebuild it.
+            StorageError: a node would rebuild that state.
         """
         self._record = _read_record(self.path)
         reason = self.why_not_reusable(backend, survives, needs_identity)
@@ -377,14 +408,14 @@ class DataDirectory:
         return self.state
 
     def new_state(self, discard: Callable[[Path], None]) -> Path:
-        """Return an empty directory for another state; unfinished ones are discarded."""
+        """Return an empty directory for a new state, after discarding all that are not in use."""
         self.discard_others(discard)
         taken = filter(None, [self.state, *self.states()])
         path = self.path / f"state-{max(map(_number_of, taken), default=self._before_first) + 1}"
         while os.path.lexists(path):
             path = path.with_name(f"state-{_number_of(path) + 1}")
-        # Listed before it exists: a crash leaves a name without a directory, which is harmless.
-        # In the other order it would leave a directory that no node may delete.
+        # The name is added to STATES before the directory exists, so a crash leaves only a harmless
+        # name. In the other order, it would leave a directory that no node may delete.
         self._list([*self.states(), path])
         with storage_errors(path, "create"):
             path.mkdir(mode=0o700)
@@ -397,14 +428,15 @@ class DataDirectory:
             for path in self.states():
                 if path != self.state:
                     discard(path)
-        # Unlisted only once they are gone, so that an interrupted deletion is finished later.
+        # The states leave the file STATES only once they are gone, so that an interrupted deletion
+        # is finished later.
         with suppress(StorageError):  # the next start repeats it
             self._list(self.states())
 
     def use_state(
         self, path: Path, backend: str, format: str = "", sessions: bytes = b"", opened_by: str = ""
     ) -> None:
-        """Make a state the one in use, durably."""
+        """Record durably in the file STATE that the state at `path` is in use, and is open."""
         status = path.stat()
         place = _boot_id(), status.st_dev, status.st_ino
         term, index = attrs.astuple(self.reached)
@@ -412,7 +444,7 @@ class DataDirectory:
         self._write(record if opened_by == format else attrs.evolve(record, opened_by=opened_by))
 
     def expect(self, backend: str, format: str) -> None:
-        """Record what a new directory is for; the first node builds the state."""
+        """Record the backend and format of a new directory; its first node builds the state."""
         self._write(_Record("state-0", backend, 0, "", 0, 0, format))
 
     def note_reached(self, applied: LogId) -> None:
@@ -428,7 +460,8 @@ class DataDirectory:
                 with storage_errors(self.path / self._record.name, "sync"):
                     sync_state(self.path / self._record.name)
             except StorageError:
-                # Another sync would report no error, and leave what this one did not write.
+                # After a failed sync, a second one would report success although data is missing.
+                # So the state is recorded as not sound, and the next start rebuilds it.
                 self._write(attrs.evolve(self._record, backend=""))
                 raise
             self._write(
@@ -478,7 +511,7 @@ def is_only_restored(data_dir: Path) -> bool:
 
 
 def reached_in(data_dir: Path) -> LogId:
-    """Return `DataDirectory.reached` without a lock."""
+    """Return the id of an entry that was applied in a data directory, without taking its lock."""
     return _reached(_read_record(data_dir))
 
 
@@ -487,7 +520,7 @@ def _reached(record: _Record | None) -> LogId:
 
 
 def _read_record(data_dir: Path) -> _Record | None:
-    """Return None for a missing or damaged record; refuse an intact one of another version."""
+    """Read the file STATE; return None if it is missing or damaged, and refuse a later version."""
     path, content = data_dir / "STATE", b""
     with suppress(StorageError, ValueError, TypeError):
         match decode(content := read_file(path)):

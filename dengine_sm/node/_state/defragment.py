@@ -18,7 +18,7 @@ from dengine_sm.node._state.machine_manager import MachineManager
 from dengine_sm.node._state.rebuild import begin_state
 
 _BACKLOG_BYTES = 256 << 20
-"""Most commands that are kept in memory for the new state of a defragmentation."""
+"""The most bytes of commands that are kept in memory until a defragmented state can apply them."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -61,7 +61,8 @@ class Defragmenter:
         if self._manager.machine is None:
             raise NotRunningError("the node was stopped; the state was not defragmented")
         task = self._task = asyncio.create_task(self._defragment(take_snapshot))
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # callers may leave
+        # The caller may be cancelled, and asyncio would then log the task's error as unretrieved.
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
         await asyncio.wait([task])
         if task.cancelled():
             raise NotRunningError("the node was stopped; the state was not defragmented")
@@ -106,9 +107,9 @@ class Defragmenter:
                     )
                 await self._manager.switch_to(new, path)
             async with self._manager.snapshotting:
-                pass  # a snapshot that began before the switch reads the old state
+                pass  # wait for a snapshot that began before the switch, and reads the old state
         finally:
-            with suppress(Exception):  # it is deleted next
+            with suppress(Exception):  # the state that is not in use is deleted next
                 await in_thread((old if self._manager.machine is new else new).stop)
 
     async def close(self) -> None:

@@ -35,19 +35,19 @@ _OWN = (_SEGMENTS, _SNAPSHOTS, "log/SYNCED", "log/NODE")
 
 @attrs.frozen
 class Finding:
-    """What is known of a part of a data directory."""
+    """The result of verifying one part of a data directory, such as a snapshot or the log."""
 
     path: Path
     last: LogId | None
-    """The entry that it ends with; None if it is damaged."""
+    """The id of the last entry in the verified snapshot or log; None if that part is damaged."""
     problem: str | None = None
 
 
 class EarlierDirectory(Protocol):
-    """Handles a data directory for which `is_first_release` holds."""
+    """Reads and migrates a data directory of the first release; see `is_first_release`."""
 
     def locked(self, data_dir: Path) -> AbstractContextManager[None]:
-        """Keep the nodes of that release out."""
+        """Return a context that locks the directory against nodes of the first release."""
 
     def check_log_engine(self, data_dir: Path, *, is_embedded: bool) -> None:
         """Refuse a directory that is in use, or that was written with another kind of log."""
@@ -56,7 +56,7 @@ class EarlierDirectory(Protocol):
         """Read all snapshots and the log; change nothing."""
 
     def survey(self, data_dir: Path) -> tuple[str, LogId | str, str]:
-        """Return the fields of a recovery's `Survey`."""
+        """Describe what is left in the directory, as the fields of `Survey` for `recover`."""
 
     async def migrate(
         self, data_dir: Path, source: Any, now_ms: int, *, is_recovery: bool = False
@@ -117,10 +117,11 @@ def stored_formats(data_dir: Path) -> dict[Path, str]:
     if record := _read_record(data_dir):
         found[data_dir / "STATE"] = record.format
     elif _has(data_dir, "STATE"):
-        refuse_foreign(data_dir)  # a node with any log would replace the file
+        refuse_foreign(data_dir)  # a node would overwrite another program's file STATE
     with storage_errors(data_dir, "open"):
         for path in data_dir.glob(_SEGMENTS):
-            with suppress(FileNotFoundError):  # purged by a running node, which the lock reports
+            # A running node may have purged the file; taking the lock will report that node.
+            with suppress(FileNotFoundError):
                 check_version(path)
         for path in sorted(data_dir.glob(_SNAPSHOTS)):
             try:

@@ -76,7 +76,8 @@ class _Rebuild:
     can: Capabilities
     directory: Path
     until: int
-    """The old state is deleted when this index is reached."""
+    """The log index at which the new state takes the place of the old state, which is then deleted.
+    """
     began_s: float = attrs.field(factory=time.monotonic)
     progress: ProgressLog = attrs.field(factory=lambda: ProgressLog(logger))
 
@@ -97,27 +98,35 @@ class MachineManager:
     ) -> None:
         self.machine: StateMachine | None = None
         self.can: Capabilities | None = None
-        """What `machine` offers."""
+        """The optional methods that `machine` has; None while there is no such machine."""
         self.sessions = SessionTable()
-        """Belongs to the machine that entries go to."""
+        """The session table of the machine that entries go to; during a rebuild, that is the new
+        machine.
+        """
         self.is_custom = False
         """Whether the open machine is a custom one, whose versions and sessions the node keeps."""
         self.versions: Versions | None = None
         """The versions of the machine that entries go to; None unless that machine is custom."""
         self.answers: AnswerNotes | None = None
-        """Only a custom machine has these too."""
+        """The checksums of the machine's earlier answers, with which a replay is compared; None
+        unless the machine is custom.
+        """
         self.exchange: AnswerExchange | None = None
         """Compares the answers of a custom machine with those of the other hosts."""
         self.chunk_s = 0.0
         """How long a custom machine has worked on the latest chunk."""
         self.overwritten: StateMachine | None = None
-        """A machine that shares its state with others, and whose state one of them has changed."""
+        """The machine in use, if starting a second machine for a trial install has changed its
+        state (START-2). That state has to be rebuilt.
+        """
         self.applying = asyncio.Lock()
-        """Held while the machine is applied to, or pins its state for a snapshot."""
+        """Held while the machine applies a chunk, or pins its state for a snapshot."""
         self.snapshotting = asyncio.Lock()
         """Held while a snapshot is taken: the machine that it reads has to keep running."""
         self.building = asyncio.Lock()
-        """Held while a new state is filled from a snapshot: beginning one discards any other."""
+        """Held while a new state is filled from a snapshot, because beginning a new state discards
+        any other unfinished state.
+        """
         self.on_chunk: Callable[[EntryBlock], None] | None = None
         """Is called with each chunk that the machine has applied, while `applying` is held."""
         self.source, self.directory, self.snapshots = source, directory, snapshots
@@ -135,18 +144,18 @@ class MachineManager:
 
     @property
     def evaluates(self) -> bool:
-        """Whether the machine logs effects; see `SupportsEvaluation`."""
+        """Whether commands are evaluated before they are logged; see `SupportsEvaluation`."""
         can = self._rebuild.can if self._rebuild else self.can
         return can is not None and can.open_evaluator is not None
 
     @property
     def keeps_state(self) -> bool:
-        """Whether the next start can use the state."""
+        """Whether the machine's state outlasts the process, so that the next start can use it."""
         return self.source.survives is not Survives.NOTHING
 
     @property
     def applied(self) -> LogId:
-        """Id of the last entry applied to the machine that entries go to."""
+        """The id of the last applied entry; during a rebuild, that of the new machine."""
         return self.target().last_applied()
 
     def _use(self, machine: StateMachine | None) -> None:
@@ -154,7 +163,7 @@ class MachineManager:
         self.can = None if machine is None else Capabilities.of(machine, self.source.name)
 
     def target(self) -> StateMachine:
-        """Return the machine that entries go to."""
+        """Return the machine to which entries are applied; during a rebuild, the new machine."""
         machine = self._rebuild.machine if self._rebuild else self.machine
         if machine is None:
             raise NotRunningError("the node has no state machine")
@@ -198,8 +207,8 @@ class MachineManager:
         if reason is None and path is not None:
             self._use(machine := source.for_node(path))
             self.sessions = SessionTable(saved := directory.sessions)
-            # Recorded as open before the machine can write: after a crash, the record must not
-            # say that these files were closed and synced.
+            # The state is recorded as open before the machine can write. After a crash, the record
+            # must not say that these files were closed and synced.
             await self._use_state(machine, path, saved)
             try:
                 await in_thread(machine.start)
@@ -222,7 +231,7 @@ class MachineManager:
                 needed = min(applied.index, self.sessions.index) if saved else applied.index
                 is_overtaken = await self._is_overtaken(applied)
                 if needed + 1 >= self.log.first_index and not is_overtaken:
-                    # Such as that of a refused start.
+                    # Delete other states, such as one that a refused start has begun.
                     await in_thread(directory.discard_others, source.discard)
                     if head_start is not None:
                         await head_start.continue_check(machine, self.log)
@@ -243,7 +252,10 @@ class MachineManager:
             await head_start.continue_check(self.target(), self.log)
 
     async def _is_overtaken(self, applied: LogId) -> bool:
-        """Tell whether a snapshot can spare a custom machine a replay, which edits may change."""
+        """Tell whether a custom machine should load a published snapshot that is after its state.
+
+        The snapshot spares it a replay, whose results would differ if the code was edited.
+        """
         log, source = self.abilities.cluster, self.source
         if self.versions is None or log is None or source.is_one_instance or source.shares_state:
             return False
@@ -253,7 +265,10 @@ class MachineManager:
         return newest.last_included.index > applied.index
 
     async def _begin_with(self, head_start: HeadStart, until: int) -> bool:
-        """Begin a state in memory with the rows that this process has, in place of a snapshot."""
+        """Begin an in-memory state from the head start's rows, in place of a snapshot.
+
+        Return False if the head start cannot be used.
+        """
         source = self.source
         if source.survives is not Survives.NOTHING or not head_start.has_rows_for(self.log):
             return False
@@ -268,7 +283,10 @@ class MachineManager:
         return True
 
     async def _why_not_readable(self) -> str | None:
-        """Return why a state of an unlisted version is rebuilt; warn if it has to be used."""
+        """Return why the stored state is rebuilt, if its version is not in `readable_formats`.
+
+        If no snapshot and log can rebuild that state, warn and return None, so that it is used.
+        """
         versions, stored = self.versions, as_declared(self.directory.state_format)
         if versions is None or not stored or stored in versions.readable:
             return None
@@ -294,7 +312,8 @@ class MachineManager:
             if applied != LogId.ZERO:
                 await self._shared.check_state(applied)
         elif applied > self.log.last_log_id:
-            # Also a later start that would rebuild the state has to refuse.
+            # The index is recorded, so that a later start refuses too, even one that would rebuild
+            # the state without opening it.
             await in_thread(self.directory.note_reached, applied)
             refuse_ahead("the stored state", applied, self.log, self.directory)
 
@@ -304,23 +323,25 @@ class MachineManager:
         """Begin a new state from the newest sound snapshot; `apply` goes on with it.
 
         Args:
-            reason: why, for the log output.
+            reason: why the state is rebuilt, for the logged message.
             until: index at which the new state takes the place of the old one.
-            level: of the log output.
+            level: the logging level of that message.
         """
         logger.log(level, "rebuilding the state: %s", reason)
         if self.machine is not None and self.directory.state is not None:
-            await in_thread(unseal, self.directory.state)  # in case of a kill before the switch
+            # If the process is killed before the switch, the next start has to check the old state.
+            await in_thread(unseal, self.directory.state)
         async with self.building:
             await self._begin_rebuild(reason, until)
 
     async def supersede(self, reason: str) -> None:
-        """Begin again from the newest published snapshot, also during a rebuild."""
+        """Rebuild the state from the newest published snapshot, abandoning any running rebuild."""
         until, rebuild = self.applied.index, self._rebuild
         if rebuild is not None:
             until = max(until, rebuild.until)
             await in_thread(rebuild.machine.stop)
-        elif self.source.is_one_instance:  # it is refilled; the node does not serve yet
+        # The only instance has to stop to be refilled, which is safe before the node serves.
+        elif self.source.is_one_instance:
             await in_thread(self.target().stop)
             self._use(None)
         await self.rebuild(reason, until, logging.INFO)
@@ -330,8 +351,10 @@ class MachineManager:
         if source.is_one_instance and self.machine is not None:
             raise CorruptionError(f"{reason}; start the node again to refill this state machine")
         if self.answers is not None and self.answers.with_hosts is not None:
-            self.answers.with_hosts.forget()  # a purge may have erased their entries meanwhile
-        if self._shared is not None:  # it may have purged entries after this node's snapshots
+            # A purge may meanwhile have erased the entries that the old state's answers belong to.
+            self.answers.with_hosts.forget()
+        # A shared log may have purged entries that come after this node's own snapshots.
+        if self._shared is not None:
             await fetch_snapshot(self._shared, self.snapshots, self.source)
         # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory
         # that the next start discards, and the old state for `dengine-sm recover`.
@@ -345,7 +368,8 @@ class MachineManager:
         self.sessions = sessions
         if (versions := self.versions) is None or self.log.is_shared:
             return
-        # No snapshot names the version, or 0.4.0 may have raised it since without an entry.
+        # The version is looked up in the log if no snapshot names it, or if release 0.4.0 may have
+        # raised it after the snapshot without a version entry.
         if not applied.index or is_older(versions.current, self.directory.format):
             versions.begin(await version_after(self.log, applied.index))
 
@@ -373,7 +397,8 @@ class MachineManager:
         old, self._rebuild = self.machine, None
         self._use(rebuild.machine)
         with suppress(Exception):  # the old state is damaged
-            if old is not None and old is not self.overwritten:  # whose state is the new one
+            # An overwritten machine shares its state with the new one, so it must not be stopped.
+            if old is not None and old is not self.overwritten:
                 await in_thread(old.stop)
             await in_thread(self.directory.discard_others, self.source.discard)
         duration_s = time.monotonic() - rebuild.began_s
@@ -382,9 +407,11 @@ class MachineManager:
         return True
 
     async def _record(self, machine: StateMachine, path: Path) -> None:
-        """Record a state as the one in use, with the session table; `applying` is held."""
+        """Record a state and its session table as the one in use; the caller holds `applying`."""
         if sessions := self.sessions.pack():
-            await machine.flush_async()  # a replay can only move the table forward
+            # The state is flushed first. After a crash it must not end before the recorded table,
+            # because a replay can only move the table forward.
+            await machine.flush_async()
         await self._use_state(machine, path, sessions)
 
     async def _use_state(self, machine: StateMachine, path: Path, sessions: bytes) -> None:
@@ -394,12 +421,19 @@ class MachineManager:
         self._recorded_version = as_declared(format)
 
     async def record_version(self) -> None:
-        """Correct the version that an empty state was given before the log had named its own."""
+        """Record the log's present version in the data directory.
+
+        An empty state is recorded with the code's version before the log has named its own version.
+        This call corrects that record.
+        """
         async with self.applying:
             await self._record_version(self.target())
 
     async def _record_version(self, machine: StateMachine) -> None:
-        """Record the version of the next entry; after a crash, none before it is applied again."""
+        """Flush the state, and record the version of the next entry in the data directory.
+
+        The flush ensures that no entry of an earlier version is applied again after a crash.
+        """
         if self._rebuild is None and (path := self.directory.state) is not None:
             await machine.flush_async()
             await self._record(machine, path)
@@ -407,13 +441,13 @@ class MachineManager:
     # Sessions
 
     def sessions_at(self, last: LogId) -> bytes:
-        """Return the session table for a snapshot of the state in use; `applying` is held."""
+        """Return the packed session table for a snapshot; the caller holds `applying`."""
         if self.sessions.is_used and self.sessions.index != last.index:  # a chunk has failed
             raise SnapshotError("the state is being repaired; no snapshot was taken")
         return self.sessions.pack()
 
     async def save_sessions(self) -> None:
-        """Save the session table with the stored state, so that the log before it can go."""
+        """Save the session table with the stored state, so that the log before can be purged."""
         if self.sessions.is_used:
             async with self.applying:
                 await self._save_sessions()
@@ -448,16 +482,17 @@ class MachineManager:
 
     def _has_envelopes(self, entries: EntryBlock) -> bool:
         can = self._rebuild.can if self._rebuild else self.can
-        # The key-value store is spared the search.
+        # The key-value store never gets envelopes, so its chunks are not searched for them.
         is_key_value = not self.is_custom and can is not None and can.upgrade_commands
         return not is_key_value and Envelope in map(type, entries.payloads)
 
     # Space
 
     def forget_answers(self, previous_snapshot: int) -> None:
-        """After a snapshot, erase the notes of the entries that a purge has deleted."""
+        """After a snapshot, erase the stored checksums of the answers to purged entries."""
         if self.answers is not None:
-            # A node may learn late that a shared log was purged, but a purge waits for snapshots.
+            # A node may learn late that a shared log was purged, so `first_index` is no guide. But
+            # a purge takes snapshots first, so the notes up to the previous snapshot are erased.
             first = previous_snapshot + 1 if self.log.is_shared else self.log.first_index
             self.answers.keep_only(first, self.log.last_log_id.index)
 
@@ -471,17 +506,17 @@ class MachineManager:
         return directory_bytes(path) if (path := self.directory.state) else 0
 
     async def switch_to(self, machine: StateMachine, path: Path) -> None:
-        """Let an equal state take the place of the one in use; `applying` is held."""
+        """Replace the machine in use by one with an equal state; the caller holds `applying`."""
         try:
             await self._record(machine, path)
-        finally:  # a cancelled call has recorded it, too
+        finally:  # the thread may have recorded the state although this call was cancelled
             if self.directory.state == path:
                 self._use(machine)
 
     # Applying
 
     def prepare(self, entries: EntryBlock) -> None:
-        """Let the machine get ready for entries that may be committed soon, if it can."""
+        """Pass entries that may be committed soon to the machine's `prepare`, if it has one."""
         can = self._rebuild.can if self._rebuild else self.can
         if can and can.prepare and not self._has_envelopes(entries):
             if self.versions is not None:
@@ -491,7 +526,10 @@ class MachineManager:
             can.prepare(entries)
 
     def renewals_during(self, entries: EntryBlock) -> Renewals | None:
-        """Return what answers renewals while the next chunk is applied; None if that is short."""
+        """Return an object that answers lease renewals while these entries are being applied.
+
+        Return None if the machine has no leases, or will apply the entries quickly.
+        """
         if self._rebuild is None and self.can and self.can.renewals_during:
             return self.can.renewals_during(entries)
         return None
@@ -499,13 +537,15 @@ class MachineManager:
     async def apply(
         self, stored: EntryBlock, unescaped: EntryBlock | None = None, change: Change | None = None
     ) -> Sequence[ApplyResult]:
-        """Apply a chunk, and check the answer. A custom machine gets a part of `split_by_version`.
+        """Apply a chunk to the machine that entries go to, and check its results.
+
+        For a custom machine, the arguments are one part from `split_by_version`.
 
         Raises:
             StateDamagedError: the state has to be rebuilt.
             PluginError: the machine's answer breaks the contract.
         """
-        await self.applying.acquire()  # in half the time of `async with`
+        await self.applying.acquire()  # this takes half the time of `async with`
         try:
             machine, sessions, verdicts = self.target(), self.sessions, None
             entries, versions = stored if unescaped is None else unescaped, self.versions
@@ -535,10 +575,12 @@ class MachineManager:
             applied = machine.last_applied()
             if self.on_chunk is not None:
                 self.on_chunk(entries)
-            # What this code makes of another version's command depends on where its state began.
+            # Answers to another version's commands are not noted. Whether this code applies those
+            # commands at all depends on the snapshot from which its state began.
             if self.answers and versions and entries.format == versions.own:
                 self.answers.add(entries, results, versions.is_serving)
-            if verdicts and len(results) == len(entries):  # before a snapshot can save the table
+            # The table gets the results under the lock, before a snapshot can save the table.
+            if verdicts and len(results) == len(entries):
                 results = sessions.answer(results, verdicts)
         except CorruptionError as exc:
             raise StateDamagedError(str(exc)) from exc
@@ -557,7 +599,8 @@ class MachineManager:
     ) -> tuple[EntryBlock, list[Verdict]]:
         sessions = self.sessions
         if not self.directory.sessions:
-            # Before the state changes: a start replays only a table that it finds.
+            # The table is saved before its first envelope changes the state, because a start
+            # replays the sessions only if it finds a saved table.
             sessions.is_used = True
             await self._save_sessions()
         entries, verdicts = sessions.admit(stored, unescaped)
@@ -566,15 +609,21 @@ class MachineManager:
         return entries, verdicts
 
     def _explain(self, entries: EntryBlock, error: BaseException) -> None:
-        """Note where a custom machine has failed; raise `StateDamagedError` if that is damage."""
+        """Attach a `FailedCommand` to the error that a custom machine has raised for a chunk.
+
+        If the error reports a damaged state, raise `StateDamagedError`, so that the state is
+        rebuilt.
+        """
         failed = FailedCommand.of(self.source.name, self.target(), entries, error)
         if isinstance(error, CorruptionError):
             text = (
                 f"{one_line(error)}{raised_at(error)}, while applying {locate(entries, error)[0]}"
             )
-            failed.mark(damage := StateDamagedError(text))  # in case a rebuild does not help
+            # The node reports the command if it still fails after the rebuild.
+            failed.mark(damage := StateDamagedError(text))
             raise damage from error
-        if not (isinstance(error, StorageError) and is_full_disk(error)):  # then the node waits
+        # A full disk is not the command's fault; the node waits for room.
+        if not (isinstance(error, StorageError) and is_full_disk(error)):
             failed.mark(error)
 
     async def reopen(self) -> None:
@@ -594,7 +643,7 @@ class MachineManager:
         return ContractViolationError(text, name=self.source.name, findings=[finding])
 
     async def settings_command(self, node: str) -> bytes | None:
-        """Ask the machine for its settings, between two chunks."""
+        """Ask the machine, between two chunks, for a command that commits its settings."""
         async with self.applying:
             ask = self.can.settings_command if self.can else None
             return ask(node) if ask else None
@@ -605,8 +654,8 @@ class MachineManager:
         """Close the machine, and record that it was closed.
 
         Args:
-            applied: its last entry.
-            is_sound: False after a failure: the state is checked at the next start then.
+            applied: the id of the last entry that the machine has applied.
+            is_sound: False after a failure, so that the next start checks the state.
         """
         rebuild, self._rebuild = self._rebuild, None
         machine = self.machine
@@ -614,7 +663,7 @@ class MachineManager:
         if self.answers is not None:
             self.answers.close()
         if rebuild is not None:
-            with suppress(Exception):  # it is begun anew at the next start
+            with suppress(Exception):  # the next start begins the rebuild anew
                 await in_thread(rebuild.machine.stop)
         if machine is not None:
             await in_thread(machine.stop)

@@ -36,7 +36,7 @@ def versions_of(
     """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
     if not traits_of(machine := source.sample()).is_versioned_by_node:
         return None
-    # No format is a version too, if this backend has recorded it.
+    # An empty format counts as a version too, if this backend has recorded it.
     is_recorded = data_dir.format or stored_by(data_dir.path) == source.name
     return Versions(machine, data_dir.format if is_recorded else None, log)
 
@@ -48,10 +48,11 @@ async def begin_state(
     versions: Versions | None = None,
     abilities: LogAbilities | None = None,
 ) -> tuple[StateMachine, Path, SessionTable]:
-    """Fill a new machine from the newest readable snapshot; also return directory and sessions.
+    """Fill a new machine from the newest snapshot that installs.
 
-    `versions` is set to continue after that snapshot. While the log is whole, any failure of a
-    custom machine to load a snapshot of its own version counts as `SnapshotError`.
+    Return the machine, its directory and the snapshot's session table. `versions` is set to
+    continue after that snapshot. If the log still begins at entry 1, any exception while a custom
+    machine loads a snapshot of its own version makes this try an older snapshot.
     """
     sessions = b""
     if versions is not None:
@@ -141,11 +142,11 @@ async def _may_replay(abilities: LogAbilities, machine: StateMachine) -> bool:
 async def fetch_snapshot(
     log: SharedCommitLog, snapshots: SnapshotStore, source: MachineSource
 ) -> None:
-    """Take over the newest snapshot that other nodes published, if it is newer."""
+    """Download the newest published snapshot, if it is newer than all sound local snapshots."""
     newest = LogId.ZERO
     for own in await in_thread(snapshots.list):
         await log.check_state(own.metadata.last_included)
-        with suppress(SnapshotError):  # `begin_state` tells of it
+        with suppress(SnapshotError):  # `begin_state` warns of a damaged snapshot
             await in_thread(own.verify)
             newest = own.metadata.last_included
             break
@@ -159,7 +160,7 @@ async def fetch_snapshot(
 
 
 async def version_after(log: CommitLog, index: int) -> str | None:
-    """Look ahead for the version that the next version entry ends; None if there is none."""
+    """Return the log's version after `index`, as the next version entry names it; else None."""
     if (last := log.last_log_id.index) > index:
         async with aclosing(log.follow(index + 1)) as items:
             async for item in items:
