@@ -1,10 +1,11 @@
 """Notices that a custom machine answers a replayed command differently than it did before.
 
-The notes are a ring in one file, which is never synced: a missing or torn note means nothing.
-After the header, entry `i` has the slot `i % _SLOTS`, with its index and two checksums. That of
-the command starts from that of the answer, the entry's times and the machine's version. So it
-matches only if the note is whole, and is about the same entry under the same `snapshot_format`.
-The times are integers, whose `hash` is equal in all processes.
+The node writes a *note* of each answer into a ring in one file. The file is never synced, so a
+missing or torn note means nothing. After the header, entry `i` has the slot `i % _SLOTS`, with its
+index, the checksum of its answer and the checksum of its command. The command's checksum is seeded
+with the answer's checksum, the entry's times and the machine's version. So it matches only if the
+note is whole, and is about the same entry under the same `snapshot_format`. The times are integers,
+whose `hash` is equal in all processes.
 
 The file `.answer-checksums` has 4 MiB, for the last 262,144 entries, and may be deleted. Backups do
 not have it, and a purge erases the notes of purged entries. `log/_answer_comparison.py` has the
@@ -27,7 +28,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.log._answer_comparison import NO_VALUE, REJECTED, AnswerComparison, checksums_of
 
 ANSWERS = ".answer-checksums"
-"""Its dot makes earlier releases ignore it."""
+"""The name of the file with the checksums of answers. Its dot makes earlier releases ignore it."""
 
 _NOTE = Struct("<QII")
 _NOTE_BYTES, _pack = _NOTE.size, _NOTE.pack
@@ -40,19 +41,24 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 class AnswerNotes:
-    """The notes of one run of a node, for its event loop. No method raises if the disk refuses.
+    """Writes a checksum of each answer of a custom machine to a file, and checks replays by it.
+
+    It belongs to the event loop of one run of a node. No method raises if the disk refuses.
 
     Args:
-        data_dir: has the file.
+        data_dir: the directory that has the file.
         format: the machine's `snapshot_format`.
-        may_omit_values: whether the machine has `SupportsAnswerLimit`, which depends on the chunks.
+        may_omit_values: whether the machine has `SupportsAnswerLimit`, with which it omits values
+            depending on how the entries are divided into chunks.
     """
 
     def __init__(self, data_dir: Path, format: str = "", *, may_omit_values: bool = False) -> None:
         self.difference = ""
         """Describes the first entry whose answer has differed; empty if none has."""
         self.with_hosts: AnswerComparison | None = None
-        """Gets the same answers, on a shared log."""
+        """Gets the checksum of each answer too, to compare it with other hosts; None without a
+        shared log.
+        """
         self._path, self._may_omit_values = data_dir / ANSWERS, may_omit_values
         self._salt = _salt_of(format)
         self._fd: int | None = None
@@ -62,8 +68,8 @@ class AnswerNotes:
         """Note the machine's own results, and compare them with earlier notes.
 
         Args:
-            entries: as the machine got them.
-            results: as it returned them.
+            entries: the entries as the machine got them.
+            results: the results as the machine returned them.
             is_current: whether the node has caught up, so that no earlier run has seen new entries.
         """
         # One plain loop with few calls: for a single entry, each call costs as much as the work.
@@ -86,18 +92,23 @@ class AnswerNotes:
             if not (is_new and is_current):
                 self._compare(entries, notes)
             self._write(first, b"".join(notes))
-        except (OSError, TypeError, AttributeError):  # results may break the contract, too
+        # Besides the disk, results that break the contract can raise here.
+        except (OSError, TypeError, AttributeError):
             pass
 
     def _compare(self, entries: EntryBlock, notes: list[bytes]) -> None:
-        """Report a different answer, and put the stored notes that have to stay into `notes`."""
+        """Compare new notes of answers with the stored ones, and report a different answer.
+
+        Where a stored note has to be kept, it replaces the new note in `notes`.
+        """
         stored = self._read(entries.first_index, len(notes) * _NOTE_BYTES)
         if stored == b"".join(notes):
             return
         for at, (index, before, checksum) in enumerate(_NOTE.iter_unpack(stored)):
             if index < entries.first_index + at:
                 continue
-            # A later index stays: the replay is longer than the ring, and will get to that entry.
+            # The note of a later entry is kept: the replay is longer than the ring, and will get to
+            # that entry.
             if index == entries.first_index + at:
                 salt = self._salt ^ hash(entries.times[at]) & _MASK
                 _, answer, _ = _NOTE.unpack(notes[at])
@@ -129,7 +140,10 @@ class AnswerNotes:
         return False
 
     def keep_only(self, first: int, last: int) -> None:
-        """Erase all notes but those of `[first, last]`: a checksum can give a short secret away."""
+        """Erase the checksums of all entries outside `[first, last]`.
+
+        A purge has to erase them too, because a checksum can give a short secret away.
+        """
         first, kept = max(first, last + 1 - _SLOTS), b""
         with suppress(OSError):
             kept = self._read(first, (last + 1 - first) * _NOTE_BYTES) if first <= last else b""
@@ -160,7 +174,7 @@ class AnswerNotes:
         return self._fd
 
     def _read(self, first: int, size: int) -> bytes:
-        """Return the slots of consecutive entries; those beyond the end of the file are zeros."""
+        """Read `size` bytes of notes from entry `first` on; slots beyond the file are zeros."""
         start = first % _SLOTS * _NOTE_BYTES
         if size > (room := _RING_BYTES - start):
             return self._read(first, room) + self._read(0, size - room)
@@ -175,10 +189,10 @@ class AnswerNotes:
 
 
 class StoredNotes:
-    """The notes of a data directory as they are now, for a tool that may only read.
+    """A read-only copy of the checksums of answers in a data directory, for a tool.
 
     Args:
-        data_dir: may be in use.
+        data_dir: the data directory; a node may be running on it.
         formats: the versions whose notes count.
 
     Raises:
@@ -201,7 +215,7 @@ class StoredNotes:
 
 
 def is_same_answer(one: int, other: int, may_omit_values: bool) -> bool:
-    """Compare the checksums of two answers, of which an answer limit may have omitted a value."""
+    """Tell whether two checksums of answers agree; an answer limit may have omitted one value."""
     is_omitted = NO_VALUE in (one, other) and REJECTED not in (one, other)
     return one == other or (may_omit_values and is_omitted)
 

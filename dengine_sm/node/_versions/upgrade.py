@@ -5,8 +5,8 @@ have acknowledged commands until that entry. So they publish their state before 
 new node installs it in place of a replay of those commands. If they leave none, one new node
 replays the commands, and the others install its snapshot.
 
-The entry cannot be taken back. So the new node first loads a snapshot that it asks the old ones
-for; if that fails, they serve on.
+The version entry cannot be taken back. So the new node first asks the old nodes for a snapshot, and
+loads it; if that fails, the old nodes keep serving.
 """
 
 from __future__ import annotations
@@ -30,16 +30,18 @@ from dengine_sm.node._state.machine_manager import MachineManager
 from dengine_sm.node._versions.versions import Versions
 
 _HANDOVER_S = 300.0
-"""How long a node waits for the snapshot of other nodes that are live."""
+"""How long a node of a new version waits for live nodes to publish the old version's last state."""
 _REHEARSAL_S = 60.0
-"""How long it waits for the one that it loads before its version entry."""
+"""How long a node of a new version waits for the snapshot whose `load` it tries before it appends
+its version entry.
+"""
 
 logger = logging.getLogger("dengine_sm.node")
 
 
 @attrs.define
 class Upgrade:
-    """The changes of version in one run of a node."""
+    """Brings the log to a custom machine's version, and hands its state on at a version entry."""
 
     versions: Versions
     _manager: MachineManager
@@ -50,18 +52,22 @@ class Upgrade:
     is_pending: bool = True
     """Whether the node may still append a version entry."""
     _superseded_at: set[int] = attrs.Factory(set)
-    """Where a snapshot was tried in place of the replay; one that fails is not tried again."""
+    """The log indexes before version entries at which this node has tried a published snapshot in
+    place of its own state. A snapshot that fails to load is not tried again.
+    """
     _tried: SnapshotMetadata | None = None
-    """The same for a snapshot before the version entry."""
+    """The published snapshot that this node has last tried to load before a version entry. If it
+    fails to load, it is not tried again.
+    """
     _asked_for: set[str] = attrs.Factory(set)
     """The versions whose state this node has tried to get before a replay."""
     _rehearsed: set[str] = attrs.Factory(set)
-    """Those whose nodes it has asked for a snapshot while they still served."""
+    """The versions whose nodes this node has asked for a snapshot while they still served."""
     _entry_index: int = 0
-    """Of the version entry that this node has found by reading ahead."""
+    """The log index of the version entry that this node has found by reading ahead; else 0."""
 
     async def run(self, stopped_at: int) -> bool:
-        """Make the code's version that of the log; tell whether that has needed a snapshot.
+        """Bring the log to the code's version; tell whether that has required a snapshot.
 
         Args:
             stopped_at: the index of this node's last clean stop, or 0.
@@ -83,34 +89,40 @@ class Upgrade:
             logger.info("the log changes from %r to %r", versions.current, versions.own)
             try:
                 await self._proposer.propose(versions.entry())
-            except ProposalOutcomeUnknown:  # also if the old nodes' snapshot is being installed
+            # Installing the old nodes' snapshot also ends the proposal with an unknown outcome.
+            except ProposalOutcomeUnknown:
                 await self._proposer.propose(b"")
             await self._applier.wait_applied(0)
-        self._applier.before_replay = None  # only now: old nodes commit until the entry
+        # The hook is removed only now, because old nodes commit commands until the version entry.
+        self._applier.before_replay = None
         versions.is_serving, self.is_pending = True, False
         if before == versions.own and not self._lacks_snapshot(newest):
             if 0 < versions.passed_over == self._applier.applied.index:
-                await self._proposer.propose(b"")  # or a backup would be that snapshot again
+                # Without a new entry, a backup would reuse the snapshot that has failed to load.
+                await self._proposer.propose(b"")
             return False
-        if not has_entry:  # an index has one snapshot, and this one may have an old one
+        # A log index can have only one snapshot, and this index may have one of the old version.
+        if not has_entry:
             await self._proposer.propose(b"")
         await self._snapshotter.require(self._applier.applied.index)
         return True
 
     def refrain(self) -> None:
-        """Leave the log at the version that it has."""
+        """Give up changing the log's version, and warn of replayed commands of other versions."""
         self.versions.report_replay()
         self.is_pending, self._applier.before_replay = False, None
 
     def _lacks_snapshot(self, newest: SnapshotMetadata | None) -> bool:
-        """Tell whether an earlier start may have ended between the entry and its snapshot."""
+        """Tell whether a past start may have logged its version entry without taking a snapshot."""
         own = self.versions.own
         if newest is not None:
             return as_declared(newest.format) != own and not is_older(own, newest.format)
         return bool(self._applier.applied.index) and is_older(f"{own.rpartition('/')[0]}/1", own)
 
     async def before_replay(self) -> None:
-        """Have live nodes hand their state over, so that this code applies none of their commands.
+        """Get the old version's state from its live nodes, so that this code need not replay.
+
+        The applier calls this before it applies commands of an earlier version.
 
         Raises:
             SupersededError: a published snapshot has to replace the state.
@@ -119,9 +131,10 @@ class Upgrade:
         if log is None or versions.current in self._asked_for:
             return
         await self._manager.record_version()  # so that the old code still starts on this directory
-        # Without them, the replay comes first: if it fails, the old version still starts.
+        # Without live nodes, the replay precedes the version entry. If the replay fails, the old
+        # version can then still start.
         if not await log.is_any_alive(await log.other_nodes(), _HANDOVER_S):
-            await self._load_newer(log)  # they may have stopped during this start
+            await self._load_newer(log)  # the old nodes may have saved and stopped meanwhile
             self._asked_for.add(versions.current)
             return
         if not await self._before_next_entry(log) and versions.can_take_over:
@@ -131,7 +144,7 @@ class Upgrade:
         if not index and versions.can_take_over:  # a later record may have named the version
             logger.info("the log changes from %r to %r", versions.current, versions.own)
             await log.name_version(versions.current)
-            # Not through the proposer, which would wait until the entry is applied.
+            # The entry bypasses the proposer, which would wait until the entry is applied.
             batch = Batch()
             batch.add_many([versions.entry()]).cancel()
             await log.append(batch)
@@ -143,7 +156,10 @@ class Upgrade:
             await self._take_over(log, index, has_replayed=True)
 
     async def _rehearse(self, log: ClusterLog) -> None:
-        """Continue from a fresh snapshot of the old nodes, once, while they still serve."""
+        """Ask the old version's nodes for a snapshot, to try its load while they still serve.
+
+        This happens once for each version. `SupersededError` makes the applier load the snapshot.
+        """
         versions = self.versions
         if versions.current in self._rehearsed:
             return
@@ -171,7 +187,9 @@ class Upgrade:
         return next((at for at, one in changes if at > applied and self.versions.counts(one)), 0)
 
     async def before_entry(self, change: Change) -> None:
-        """Hand the state over, or take it over, before a version entry of a shared log is applied.
+        """Prepare for a version entry of a shared log, which the applier is about to apply.
+
+        A node of the old version publishes its state, and a node of the new version waits for that.
 
         Raises:
             SupersededError: a published snapshot has to replace the state.
@@ -191,14 +209,16 @@ class Upgrade:
             async with asyncio.timeout(_HANDOVER_S):
                 await log.wait_for_handover(index, has_replayed=has_replayed)
         newest = await log.newest_published()
-        # One after the entry counts even without a replay: the other nodes have continued from it.
+        # A snapshot after the version entry is used even if this node has replayed nothing, because
+        # the other nodes have continued from that snapshot.
         needed = index if has_replayed else index + 1
         if newest and newest.last_included.index >= needed and versions.reads(newest.format):
             self._superseded_at.add(index)
             raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
 
     async def _hand_over(self, log: ClusterLog, change: Change, index: int) -> None:
-        if self.versions.is_serving:  # its clients need not wait for the snapshot to fail over
+        # Callers are refused first, so that they can fail over without waiting for the snapshot.
+        if self.versions.is_serving:
             cause = self.versions.refusal(change.new)
             refusal = NotRunningError(f"{cause}; nothing changed")
             if (sessions := self._manager.sessions).is_closed_by(change):
@@ -207,8 +227,9 @@ class Upgrade:
             self._applier.fail(refusal)
         try:
             if self._snapshotter.is_temporary and await self._snapshotter.turns.has_other_host():
-                return  # its own code may be edited
-            async with self._manager.snapshotting:  # the entry's mark has usually begun one
+                return  # a temporary node's code may be edited, so a host's snapshot is better
+            # The version entry is also a snapshot mark, so a snapshot is usually under way.
+            async with self._manager.snapshotting:
                 published = await log.newest_published()
             if published is None or published.last_included.index < index:
                 await self._snapshotter.take_here()

@@ -1,7 +1,8 @@
 """Knows under which version of a custom state machine each entry was written (NODE-11).
 
-A snapshot or a stored state names the version at its last entry, and version entries change it from
-there. So that this holds, a node takes no snapshot while the log has another version than its code.
+A snapshot or a stored state names the log's version at its last entry, and version entries change
+the version from there. To keep that name true, a node takes no snapshot while the log has another
+version than its code.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 class Versions:
-    """The version of the log at the last applied entry, beside that of the code.
+    """Tracks the log's version at the last applied entry, and compares it with the code's version.
 
     Args:
         machine: declares the versions; it need not be started.
@@ -36,24 +37,30 @@ class Versions:
         self.readable = {self.own, *getattr(machine, "readable_formats", ())}
         self.alike = {self.own, *getattr(machine, "same_commands_as", ())}
         self._must_list = isinstance(machine, Adapter)
-        """Other machines replay an unlisted version with a warning, as they did in 0.4.0."""
+        """Whether a replay of a version that `readable_formats` lacks is refused, as it is for a
+        class with the four plain methods. Other machines only get a warning, as in 0.4.0.
+        """
         self._is_strict, self._has_reported_sender = traits_of(machine).is_strict, False
         self._recorded, self._log = recorded and as_declared(recorded), log
         self.is_serving = False
         """Whether the node has brought the log to its own version, and takes commands."""
         self.is_trial = False
-        """Whether the state will be discarded, so that its replay changes nothing."""
+        """Whether the node only tries a start on a copy, so that its replay needs no warning."""
         self.passed_over = 0
         """The index of the newest snapshot of this version that did not load; 0 without one."""
         self.load_error: Exception | None = None
-        """Why not, if the log before it may be replayed only as far as it has this version."""
+        """The error with which a snapshot of this version has failed to load, if the log is
+        replayed in its place. That replay must not include commands of another version.
+        """
         self.begin(None)
 
     def begin(self, format: str | None) -> None:
-        """Continue after a state of a version; None for the empty state, which has none."""
+        """Start again from a state of the version `format`; None stands for the empty state."""
         self._known, self._has_changed = format and as_declared(format), False
         self.replayed: dict[str, tuple[int, int]] = {}
-        """The first and last index of the commands of other versions that this code has applied."""
+        """For each other version, the first and last log index of its commands that this code has
+        applied.
+        """
 
     def _named(self) -> str | None:
         name = None if self._log is None else self._log.named_version()
@@ -73,7 +80,7 @@ class Versions:
 
     @property
     def current(self) -> str:
-        """The version of the next entry. A log that records none has that of the code."""
+        """The version of the next entry; the code's version if the log records no version."""
         if self._known is not None:
             return self._known
         if (named := self._named()) is not None and (named == self.own or not self.is_foreign):
@@ -82,32 +89,37 @@ class Versions:
 
     @property
     def is_own(self) -> bool:
-        """Whether the next entry means what this code takes it for."""
+        """Whether the log's present version is this code's, or is in its `same_commands_as`."""
         return self.current in self.alike
 
     @property
     def can_take_over(self) -> bool:
-        """Whether a snapshot of the log's earlier version can spare this code its commands."""
+        """Whether the log has an earlier version whose snapshot this code can load, not replay."""
         current = self.current
         is_upgrade = not (self.is_own or is_older(self.own, current) or self._recorded == self.own)
         return is_upgrade and current in self.readable and self.load_error is None
 
     def accept_recorded(self) -> None:
-        """Believe a data directory that has run this version, although no entry has changed to it.
+        """Take the code's version for the log's if the data directory has already run this code.
 
-        Release 0.4.0 wrote no version entries. One now would stop its nodes, which have this code.
+        Release 0.4.0 wrote no version entries. Appending one now would stop the nodes of that
+        release, although they run the same version of the machine.
         """
         if self._recorded == self.own and not (self._has_changed or self.is_own):
             self.report_replay()
             self._known = self.own
 
     def require_supported(self) -> None:
-        """Raise `UpgradeRequiredError` if the log has a later version that is not listed."""
+        """Raise `UpgradeRequiredError` if the log has a later version than this code reads."""
         if self.current not in self.readable | self.alike and is_older(self.own, self.current):
             raise self.refusal(self.current)
 
     def counts(self, change: Change) -> bool:
-        """Tell whether an entry changes anything for this code."""
+        """Tell whether a version entry changes the log's version, as far as this code cares.
+
+        A repeated entry does not count, nor does a change between versions with this code's
+        commands.
+        """
         return change.leaves(self.current) and not (self.is_own and change.new in self.alike)
 
     def entry(self) -> VersionEntry:
@@ -134,7 +146,7 @@ class Versions:
             )
 
     def stops_at(self, change: Change) -> bool:
-        """Tell whether this code must not apply the entries after a change that counts."""
+        """Tell whether this code must stop at a version entry, and not apply what follows it."""
         if change.new in self.alike:
             return False
         if is_older(self.own, change.new):
@@ -152,7 +164,9 @@ class Versions:
         )
 
     def admit(self, part: EntryBlock, change: Change | None) -> None:
-        """Note the next unescaped part from `split_by_version`, and set the format of its entries.
+        """Follow the log's version over the next entries, and set their `format`.
+
+        `part` and `change` come from `split_by_version`.
 
         Raises:
             UpgradeRequiredError: this code must not apply the part.
@@ -182,7 +196,10 @@ class Versions:
             ) from self.load_error
 
     def require_listed(self, format: str) -> None:
-        """Raise `StorageFormatError` if this machine must list a version, and does not."""
+        """Refuse to replay commands of a version that is missing from `readable_formats`.
+
+        This applies only to a class with the four plain methods; other machines get a warning.
+        """
         if self._must_list and format not in self.readable:
             raise StorageFormatError(
                 f"the log has commands of version {format!r}, which {self.own!r} does not list in "
@@ -194,7 +211,10 @@ class Versions:
 
     @property
     def entry_format(self) -> str:
-        """`Entry.format`; nodes may name different ones of the versions with the same commands."""
+        """The value of `Entry.format` for the next entry.
+
+        Among versions that have the same commands, each node names its own, so nodes may differ.
+        """
         return self.own if (current := self.current) in self.alike else current
 
     def report_replay(self) -> None:
