@@ -1,4 +1,4 @@
-"""Shows the parts of a node to its continuous backup."""
+"""Gives the continuous backup access to the parts of a node that it needs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dengine_sm.snapshots import PublishedSnapshot
 
 
 class Shipped:
-    """Implements `ShippedNode` of `_backup/protocols.py`."""
+    """The parts of a node that its backup uses; see `ShippedNode` in `_backup/protocols.py`."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The parts of a node, its failure and its stop; `_start/steps.py` has its start.
+"""Holds the parts of a node, and handles its failure and its stop; `_start/steps.py` starts it.
 
 A command passes through the parts like this; only a machine that evaluates has a `Committer`:
 
@@ -66,11 +66,13 @@ from dengine_sm.node._versions.upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore
 
 _FINISH_S = 15.0
-"""Slow servers keep a node no longer from stopping; one that is cut off stops sooner."""
+"""How long a stopping node of a shared log waits for its tasks and its accepted commands. A node
+that is cut off from the log stops waiting sooner.
+"""
 _LAST_SNAPSHOT_S = 120.0
 """How long a stopping node of a cluster waits for its last snapshot."""
 ANSWER_S = 3.0
-"""How long a node waits for the log where an answer is only a convenience."""
+"""How long a node waits for the log, the backup or a task when it can also go on without them."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -102,17 +104,17 @@ class NodeCore:
 
     @cached_property
     def traits(self) -> Traits:
-        """What kind of machine the node runs."""
+        """The traits of the node's machine, such as its kind."""
         machine = self.manager.machine
         return traits_of(self.source.sample() if machine is None else machine)
 
     @cached_property
     def schema(self) -> bytes:
-        """The digest of a `Machine`'s schema that a backup keeps under `auto_restore`."""
+        """The digest of a `Machine`'s schema, for the backup; empty without `auto_restore`."""
         return self.traits.schema() if self.config.backup.auto_restore else b""
 
     def renew(self) -> None:
-        """Make new parts for a start: the previous ones belong to another event loop."""
+        """Make new parts for a start, because the old parts may belong to another event loop."""
         self._loop, self.pid = running_loop(), os.getpid()
         self.clock = LogClock(self.clock_source)
         self.manager = MachineManager(self.source, self.directory, self._store, self.log_abilities)
@@ -139,7 +141,8 @@ class NodeCore:
         purger.purgeable = self.shipper.purgeable
         self._tasks: set[asyncio.Task[Any]] = set()
         self.jobs: set[asyncio.Task[Any]] = set()
-        """Those that run the timers and the machine's tasks."""
+        """The asyncio tasks that run the timers and the machine's tasks; `end_jobs` cancels them.
+        """
         self.applying: asyncio.Task[None] | None = None
         self.committing: asyncio.Task[None] | None = None
         self.failure: BaseException | None = None
@@ -148,13 +151,14 @@ class NodeCore:
         self.stopped = asyncio.Event()
 
     def check_required(self) -> None:
-        """Refuse an empty directory if data is required, and tell how to restore it."""
-        backup = "" if self.config.backup.auto_restore else self._backup_name  # that has found none
+        """Refuse an empty directory if `require_data` is set; the error says how to restore it."""
+        # Under `auto_restore`, the start has already looked for a backup and has found none.
+        backup = "" if self.config.backup.auto_restore else self._backup_name
         with storage_errors(self.directory.path, "open"):
             self.directory.check_required(self.config.node.require_data, backup)
 
     def is_replaced(self) -> bool:
-        """Tell whether another instance has taken over, under `auto_restore`."""
+        """Tell whether another instance is taking or has taken the backup over (`auto_restore`)."""
         return self.fence is not None and self.fence.is_refusing
 
     async def end_jobs(self, grace_s: float) -> None:
@@ -166,7 +170,7 @@ class NodeCore:
         await cancel_all(self.jobs)
 
     async def members(self) -> set[str]:
-        """Return the names of the nodes that follow the log; none if that is not known."""
+        """Return the names of the live nodes of a shared log; an empty set if they are unknown."""
         log = self.log_abilities.cluster
         if log is not None and not self.outage:
             with suppress(TimeoutError):
@@ -175,7 +179,10 @@ class NodeCore:
         return set()
 
     async def _withdraw(self) -> None:
-        """Withdraw this node's offer. If that fails, the others notice that the node is gone."""
+        """Withdraw the schema that this node has offered, so that no deploy waits for this node.
+
+        If the withdrawal fails, the other nodes notice later that this node is gone.
+        """
         evaluator = offered(self.committer and self.committer.evaluator, SupportsWithdrawal)
         if evaluator is None or self.committing is None or self.manager.is_rebuilding:
             return
@@ -185,7 +192,7 @@ class NodeCore:
                 await evaluator.withdraw()
 
     async def unless_failed(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Wait for work, or raise the failure that ends the applying."""
+        """Return the result of `work`; if the applier ends first, cancel `work` and raise why."""
         assert self.applying is not None
         task = asyncio.create_task(work)
         try:
@@ -201,7 +208,7 @@ class NodeCore:
         return task.result()
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Run work until the node stops; if it fails, so does the node."""
+        """Run `work` in a task that the node's stop cancels; an error in it makes the node fail."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._end_task)
@@ -213,7 +220,7 @@ class NodeCore:
             self._fail(error)
 
     async def stop(self) -> None:
-        """Finish what was accepted, and close everything; may be repeated."""
+        """Finish the accepted commands and close all parts; a stopped node stays as it is."""
         if not self.stopped.is_set():
             require_loop(self._loop)
         async with self.life:
@@ -229,7 +236,8 @@ class NodeCore:
 
     async def _stop(self) -> None:
         if self.failure is None:
-            # An event loop that ends has cancelled the applying.
+            # These steps raise if the event loop is ending, because that cancels the applier's
+            # task.
             with suppress(DEngineError, TimeoutError):
                 await self.unless_failed(self._finish())
                 await self.unless_failed(self.snapshot_schedule.take_overdue())
@@ -251,7 +259,7 @@ class NodeCore:
 
     @property
     def owes_snapshot(self) -> bool:
-        """Whether the stop has left its snapshot to a process that waits for the directory."""
+        """Whether the stopped node has left the taking of its last snapshot to another worker."""
         return self.last_snapshot is not None and self.last_snapshot.is_left_to_worker
 
     async def finish_tasks(self) -> None:
@@ -262,11 +270,15 @@ class NodeCore:
                     await self.runner.finish()
 
     async def _finish(self) -> None:
-        """Note the time that has passed, and wait for the results of what was accepted."""
+        """As the first step of a stop, wait for the running tasks and the accepted commands.
+
+        If something has a deadline, an empty entry also records the present time in the log.
+        """
         async with asyncio.timeout(_FINISH_S if self.shared else None):
             if self.runner is not None:
                 await self.runner.finish()
-            with suppress(CutOffError):  # their outcome is unknown then
+            # If the node is cut off, the outcome of the accepted commands stays unknown.
+            with suppress(CutOffError):
                 async with self._unless_cut_off():
                     await self._drain()
             self.proposer.refuse(self.refusal())
@@ -285,21 +297,22 @@ class NodeCore:
         await self.proposer.drain()
 
     async def _close(self) -> None:
-        await self.shipper.close()  # first: it reads the log, and may need a snapshot
+        # The backup is closed first, because it still reads the log and may need a snapshot.
+        await self.shipper.close()
         await self.snapshotter.close()
         applying, self.applying = self.applying, None
         self.proposer.is_closed = True
         await cancel_all(self._tasks - {applying})
         try:
             await self._use_log_last()
-            # This ends the applier: an entry that is being applied is not interrupted.
+            # Closing the log ends the applier. It is not cancelled, which would interrupt a chunk.
             await self.log.close()
             if applying is not None:
                 await asyncio.wait([applying])
             is_sound = isinstance(self.failure, UpgradeRequiredError | None)
             await self.defragmenter.close()
             await self.manager.close(self.applier.applied, is_sound=is_sound)
-        except Exception as exc:  # what was acknowledged is in the log
+        except Exception as exc:  # nothing is lost: every acknowledged command is in the log
             logger.warning("the state was not closed, the next start checks it: %s", exc)
         finally:
             if self.committer is not None:
@@ -312,7 +325,10 @@ class NodeCore:
                 logger.info("node %s has stopped", self.config.node.name)
 
     async def _use_log_last(self) -> None:
-        """Tell the last second's answers, which edited code may replay next; report a command."""
+        """Before the log closes, append the latest answers' checksums and report a failed command.
+
+        Edited code may replay those commands next, and needs the checksums to notice a difference.
+        """
         is_log_sound = not self.outage and (self.failure is None or self._remedy is not None)
         if self.manager.exchange is not None and is_log_sound:
             await self.manager.exchange.finish()
@@ -320,7 +336,7 @@ class NodeCore:
             await self._remedy.report_after_search()
 
     def _fail(self, error: BaseException) -> None:
-        """Stop because log or machine failed. No entry is skipped to go on (NODE-8)."""
+        """Stop the node after a failure of the log or the machine; no entry is skipped (NODE-8)."""
         if self.failure is None:
             if (failed := failed_command(error)) is not None:
                 is_copy = self.role.is_copy or self.role.is_trial
@@ -350,14 +366,14 @@ class NodeCore:
         return NotRunningError(f"node {name!r} is not running; nothing changed")
 
     def running(self) -> Capabilities:
-        """Return what the machine in use offers, or raise `NotRunningError`."""
+        """Return the machine's capabilities; raise `NotRunningError` unless the node runs."""
         can = self.manager.can
         if can is None or self.failure is not None or self.stopped.is_set():
             raise self.refusal()
         return can
 
     def running_here(self) -> None:
-        """Raise unless the node runs, and on the event loop of the caller."""
+        """Raise unless the node is running, and the caller is on the node's event loop."""
         self.running()
         require_loop(self._loop)
 
@@ -369,15 +385,18 @@ class NodeCore:
 
     @property
     def front(self) -> Proposer | Committer:
-        """The part that takes the commands of clients, even if the node does not accept any yet."""
+        """The part that queues the commands of clients; unlike `entrance`, this never raises."""
         return self.committer or self.proposer
 
     def entrance(self) -> Proposer | Committer:
-        """Return the part that takes the commands of clients."""
+        """Return the part that queues the commands of clients; raise if the start is unfinished."""
         if self.committer is None and self.manager.evaluates:
-            raise self.refusal()  # it is starting: no client's bytes may reach the log
+            # The node is still starting, and a command must not reach the log without its
+            # evaluation.
+            raise self.refusal()
         if self.upgrade is not None and self.upgrade.is_pending:
-            raise self.refusal()  # a command would precede the entry of its version
+            # The command would be logged before the version entry of the code that has to run it.
+            raise self.refusal()
         return self.committer or self.proposer
 
     def keeps_sessions(self) -> bool:
@@ -386,11 +405,12 @@ class NodeCore:
         return self.manager.is_custom
 
     async def propose_envelope(self, envelope: bytes) -> ApplyResult:
-        """Commit a command of a session that the node keeps; `ApplyInSession` has the rules.
+        """Commit an envelope; `ApplyInSessionRequest` in `api/node.proto` has the rules.
 
         Raises:
             UnsupportedError: the machine has its own sessions, or the log cannot carry any.
-            CommitLogError: also if a node of an earlier release follows the log.
+            CommitLogError: the log has refused, or a node of a release without envelopes follows
+                it.
         """
         self.running_here()
         session_id, sequence, command = (envelope := Envelope(envelope)).unwrap()
@@ -410,13 +430,13 @@ class NodeCore:
             versions = self.manager.versions
             if versions is not None and not versions.admits_sender(formats_in(command)):
                 return refusal_by(versions.own)
-            # Not the entry's index, which a restored log would give to a second session.
+            # The session id is random, because a restored log could reuse the index of this entry.
             envelope = Envelope.of(secrets.randbits(63) or 1, 0)
         return await self.entrance().propose(envelope)
 
     @property
     def outage(self) -> str:
-        """Why the node has been cut off from its shared log for some seconds; otherwise empty."""
+        """Why the node is cut off from its shared log; empty unless that has lasted seconds."""
         return "" if self.stopped.is_set() else self.log_abilities.outage
 
     def _unless_cut_off(self) -> AbstractAsyncContextManager[None]:
@@ -430,14 +450,14 @@ class NodeCore:
         return await self.reads.run(ReadConsistency.EVENTUAL, lambda can: can.revisions())
 
     async def known_revisions(self) -> tuple[int, int]:
-        """Return `Node.revisions`; the local ones if the node is cut off."""
+        """Return `Node.revisions`, or `local_revisions` if the node is cut off from its log."""
         with suppress(CutOffError):
             async with self._unless_cut_off():
                 await self.reads.barrier()
         return await self.local_revisions()
 
     def commit_own(self, request: Any) -> Awaitable[Any]:
-        """Hand the evaluator a request without parsing it, even one that no client may send."""
+        """Queue a request of this package for the evaluator, even one that no client may send."""
         if self.committer is None:
             raise self.refusal()
         return self.committer.enqueue(request)

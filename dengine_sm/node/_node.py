@@ -1,6 +1,7 @@
 """`Node`: commits commands to a log, applies them to a state machine, and answers reads.
 
-`_core.py` has its life cycle, and its base classes have the other methods, by topic.
+`_start/steps.py` starts a node, and `_core.py` stops it. The base classes of `Node` have its other
+methods, by topic.
 """
 
 from __future__ import annotations
@@ -95,12 +96,13 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
         """Return the latest `SetUsers`, see `dengine_sm.users`; None if no state machine has it."""
         can = self._core.manager.can
         users = can.users() if can and can.users else None
-        return users if isinstance(users, bytes) else None  # else the method is the machine's own
+        # A result that is not bytes comes from a custom machine's unrelated method of this name.
+        return users if isinstance(users, bytes) else None
 
     # Snapshots
 
     async def take_snapshot(self) -> SnapshotMetadata:
-        """Take a snapshot now, and purge the log behind the one before.
+        """Take a snapshot now, and purge the history that is no longer retained.
 
         Raises:
             StorageError, SnapshotError: nothing was published; the node goes on.
@@ -116,7 +118,9 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
         """
         self._core.running_here()
         if self._core.applier.next_deadline() < math.inf:
-            with suppress(DEngineError):  # the remaining TTLs are those at the last entry
+            # A snapshot has the remaining TTLs as of its last entry, so an empty entry updates
+            # them.
+            with suppress(DEngineError):
                 await self._core.entrance().propose_many([b""])
         pieces = send_files((await self._core.snapshotter.take()).directory)
         while piece := await in_thread(next, pieces, b""):

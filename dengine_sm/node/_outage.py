@@ -24,7 +24,7 @@ class CutOffError(DEngineError):
 
 
 class OutageGuard:
-    """Polls with one timer for all guarded tasks, and only while there are any.
+    """Interrupts blocks of code during an outage; one timer polls for it while any block runs.
 
     Args:
         outage: returns why the log is out of reach, or an empty string.
@@ -38,7 +38,7 @@ class OutageGuard:
 
     @asynccontextmanager
     async def guard(self) -> AsyncIterator[None]:
-        """Raise `CutOffError` in place of the block, or cancel the block and raise it."""
+        """Raise `CutOffError` if an outage holds on entry, or begins while the block runs."""
         if reason := self._outage():
             self._interrupt(reason)
             raise CutOffError(reason)

@@ -1,7 +1,7 @@
 """Lets the processes of a directory leave notes for each other, and for the node's status.
 
-A note is a file on which its process holds a lock. So it outlasts a takeover, and ends with that
-process.
+A note is a file on which its writer holds a lock. So a note outlasts a change of the primary
+worker, and ends with the process that wrote it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _MOST_READS = 5
 
 
 class _Note:
-    """A note of one connection; for one thread at a time."""
+    """A locked file with a text that one connection shows to other processes; not thread-safe."""
 
     _prefix: str
     """What the file names of all notes of this kind begin with."""
@@ -34,7 +34,8 @@ class _Note:
         self._file: io.FileIO | None = None
 
     def _make_folder(self) -> None:
-        with suppress(OSError):  # the first node of a directory has not made it yet
+        # The data directory is missing until its first node has created it.
+        with suppress(OSError):
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
 
     def _write(self, text: str) -> None:
@@ -46,7 +47,8 @@ class _Note:
                 self._file = uninherited_file(aside, "w")
                 lock(self._file.fileno(), is_shared=False)
                 self._file.write(text.encode())
-                aside.rename(self._path)  # after the lock, or a reader would remove it as stale
+                # The rename follows the lock, because readers delete an unlocked note as stale.
+                aside.rename(self._path)
             finally:
                 if earlier is not None:
                     earlier.close()
@@ -62,22 +64,22 @@ class _Note:
 
 
 class ReadCacheWarning(_Note):
-    """Says that a replica is nearly full, or outgrown."""
+    """A note that says that the read cache of a process is nearly full, or too small."""
 
     _prefix = _READ_CACHE
 
     def show(self, text: str) -> None:
-        """Replace the warning."""
+        """Show `text` as this process's warning about its read cache, replacing an earlier one."""
         self._write(f"process {os.getpid()}: {text}")
 
 
 class CheckNote(_Note):
-    """Says how far the check of a deploy is."""
+    """A note that shows the progress of a deploy's check of the stored rows."""
 
     _prefix = _CHECK
 
     def show(self, progress: dict[str, Any] | None) -> None:
-        """Replace the progress; None removes it."""
+        """Show the progress of this process's check of a deploy; None removes the note."""
         if progress is None:
             return self.clear()
         self._make_folder()
@@ -85,46 +87,49 @@ class CheckNote(_Note):
 
 
 class HolderNote(_Note):
-    """Says that a worker has the directory's lock, from its node's start to the end of its stop."""
+    """A note that a worker holds the directory's lock, from its node's start until its stop."""
 
     _prefix = "holder-"
 
     def show(self) -> None:
-        """Leave the note. It is empty, so that a full disk takes it."""
+        """Write the note. It has no content, so that writing it succeeds on a full disk too."""
         self._make_folder()
         self._write("")
 
     def is_shown(self) -> bool:
-        """Tell whether any live process has such a note."""
+        """Tell whether any live process shows a `HolderNote` in this directory."""
         return bool(_notes(self._data_dir, self._prefix))
 
 
 class GaveWayNote(_Note):
-    """Says that a worker's code is a rollback, and leaves the node to the withdrawn release."""
+    """A note that a worker runs rolled-back code, and does not become the primary worker.
+
+    The worker leaves the node to a worker of the newer release, which was withdrawn.
+    """
 
     _prefix = "gave-way-"
 
     def show(self, code: str) -> None:
-        """Replace the description of the code."""
+        """Write the note, with the fingerprint of this worker's code as its text."""
         self._write(code)
 
     def shown(self) -> list[str]:
-        """Return the descriptions of all live processes."""
+        """Return the code fingerprint of each live process that shows a `GaveWayNote`."""
         return _notes(self._data_dir, self._prefix)
 
 
 def replica_warnings(data_dir: Path) -> list[str]:
-    """Return the warnings of the live processes."""
+    """Return the warnings that the live processes of a directory show about their read caches."""
     return _notes(data_dir, _READ_CACHE)
 
 
 def with_live_checks(machine: Mapping[str, Any], nodes: Collection[str]) -> dict[str, Any]:
-    """Return the status of a `Machine` without the progress of nodes that have stopped."""
+    """Return the status of a `Machine`, keeping only the deploy progress of the live `nodes`."""
     return _with_checks(machine, [one for one in machine.get(_KEY, ()) if one["node"] in nodes])
 
 
 def with_local_checks(machine: Mapping[str, Any], data_dir: Path) -> dict[str, Any]:
-    """Return the status of a `Machine` with the progress of the processes of a directory."""
+    """Return the status of a `Machine`, adding the deploy progress of a directory's processes."""
     known, notes = machine.get(_KEY, []), map(json.loads, _notes(data_dir, _CHECK))
     shown = {one.get("process") for one in known}
     return _with_checks(machine, [*known, *(one for one in notes if one["process"] not in shown)])
@@ -137,7 +142,7 @@ def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any
 
 def _notes(data_dir: Path, prefix: str) -> list[str]:
     found, paths = set[str](), [*(data_dir / _FOLDER).glob(f"{prefix}*")]
-    for path in paths:  # which may grow meanwhile
+    for path in paths:  # this loop appends the paths that it has to read again
         with suppress(OSError), open(path, "rb") as file:
             try:
                 lock(file.fileno(), is_shared=True)
@@ -146,6 +151,6 @@ def _notes(data_dir: Path, prefix: str) -> list[str]:
             else:
                 if os.path.samestat(os.fstat(file.fileno()), path.stat()):
                     path.unlink()
-                elif paths.count(path) < _MOST_READS:  # its process has just replaced it
+                elif paths.count(path) < _MOST_READS:  # the writer has just replaced the note
                     paths.append(path)
     return sorted(found)

@@ -1,10 +1,12 @@
 """Decides whether a node should get traffic, for `/readyz`, the metrics and every status.
 
-A node is ready if its log answers, and it applies all that is committed within a second. It also
-stays ready for a minute of a slow command or `save`, if it took up the command at hand within two
-seconds of its commit, and had reached the log ever since that commit.
+A node is ready if its log answers, and it applies all committed entries within a second. During a
+slow command or `save`, the node stays ready for up to a minute. For that, it must have begun the
+present command within two seconds of the commit, and must not have been cut off from the log since
+that commit.
 
-A machine that has its own `apply_chunk` does not show its commands, so its chunk counts as one.
+The node cannot see when each command begins in a machine that has its own `apply_chunk`, so there a
+whole chunk counts as one command.
 """
 
 from __future__ import annotations
@@ -20,11 +22,13 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.node._core import NodeCore
 
 PROBE_S = 0.9
-"""Kubernetes waits a second for a probe."""
+"""How long a readiness probe may take; Kubernetes waits one second for the answer."""
 _ON_TIME_S = 2.0
-"""A node that takes up a command later than this after its commit is catching up."""
+"""A node that begins a command later than this after the command's commit is catching up."""
 _LONGEST_S = 60.0
-"""After this time, calls no longer only wait but time out, and the command may hang for good."""
+"""How long a node stays ready during one slow chunk. After this time, waiting calls time out, and
+the command may hang for good.
+"""
 _POLL_S = 0.1
 
 
@@ -41,7 +45,7 @@ def _why_outdated(core: NodeCore) -> str | None:
 
 
 def seems_ready(core: NodeCore) -> bool:
-    """Give the verdict of `why_not_ready` as far as it is known without asking the log."""
+    """Tell whether the node is ready, as far as that is known without asking the log."""
     chunk = core.applier.chunk
     limit_s = PROBE_S if chunk and chunk.delay_s > _ON_TIME_S else _LONGEST_S
     if chunk and time.perf_counter() > chunk.began_s + limit_s:
@@ -56,7 +60,7 @@ def _is_refusing(core: NodeCore) -> bool:
 
 
 def _is_busy_on_time(core: NodeCore) -> bool:
-    """Tell whether calls only wait for work that the node began when it had caught up."""
+    """Tell whether the node is busy with a recent command that it began soon after its commit."""
     if (chunk := core.applier.chunk) is None or core.manager.is_rebuilding or _is_refusing(core):
         return False
     if time.perf_counter() > chunk.began_s + _LONGEST_S:
@@ -67,7 +71,7 @@ def _is_busy_on_time(core: NodeCore) -> bool:
 
 
 async def wait_ready(core: NodeCore) -> None:
-    """Implement `Node.wait_ready`."""
+    """Return when the node can commit and apply a new command; see `Node.wait_ready`."""
     await core.reads.barrier()
     await core.applier.wait_applied(0)
     if _is_refusing(core):
@@ -75,7 +79,7 @@ async def wait_ready(core: NodeCore) -> None:
 
 
 async def _wait_ready_or_busy(core: NodeCore) -> bool:
-    """Do what `wait_ready` does, but return True as soon as `_is_busy_on_time` holds."""
+    """Return False once the node is ready, or True as soon as `_is_busy_on_time` holds."""
     waiting = asyncio.ensure_future(wait_ready(core))
     try:
         while not (await asyncio.wait([waiting], timeout=_POLL_S))[0]:
@@ -88,10 +92,11 @@ async def _wait_ready_or_busy(core: NodeCore) -> bool:
 
 
 async def why_not_ready(core: NodeCore) -> str | None:
-    """Ask the log, and return within a second why commands are not committed; None if they are."""
+    """Probe the log for up to a second; return why the node is not ready, or None if it is."""
     loop = asyncio.get_running_loop()
     began_s, problem = loop.time(), await _probe(core)
-    # A `Machine` writes a large command's rows on the event loop, which uses up the probe's time.
+    # A `Machine` writes a large command's rows on the event loop, which can use up the probe's
+    # time. So a probe that has failed while the loop was blocked is repeated once.
     was_blocked = loop.time() > began_s + PROBE_S + _POLL_S
     return await _probe(core) if problem and was_blocked else problem
 

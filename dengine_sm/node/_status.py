@@ -84,7 +84,7 @@ class NodeStatistics:
 
 
 class StatusMethods:
-    """A part of `Node`."""
+    """The methods of `Node` that report its status; `Node` inherits them."""
 
     _core: NodeCore
 
