@@ -30,23 +30,26 @@ from dengine_sm.log._embedded.segments import (
 from dengine_sm.log.contract import PurgedError
 
 _LOOK_S = 0.002
-"""Least time between two looks at the path; no node starts on another log so fast."""
+"""The least time between two checks that SYNCED was not replaced. No node can start on another log
+within this time.
+"""
 _READ_BYTES = 1 << 20
 
 
 class SyncedEnd:
-    """The file SYNCED, whose content changes with each commit."""
+    """Reads the file SYNCED, which says where the log's synced part ends after each commit."""
 
     def __init__(self, directory: Path) -> None:
         self.path = str(directory / "SYNCED")
         with storage_errors(directory, "read"):
             self._fd = os.open(self.path, os.O_RDONLY)
-            finalize(self, os.close, self._fd).atexit = False  # other threads may still read
+            # The file is not closed at exit, when other threads may still read it.
+            finalize(self, os.close, self._fd).atexit = False
             self.status = os.fstat(self._fd)
         self._next_look_s = 0.0
 
     def read(self) -> bytes:
-        """Return its content; nothing if another file has taken its place."""
+        """Return the content of SYNCED; empty bytes if another file has taken its place."""
         if (now_s := time.monotonic()) >= self._next_look_s:
             try:
                 if not os.path.samestat(os.stat(self.path), self.status):
@@ -73,7 +76,9 @@ class Tail:
         """The index of the last entry that was read or skipped."""
         self._seen: bytes | None = None
         self._frame: tuple[int, bytes] = 0, b""
-        """Offset and head of the last frame read. It is missing from a restored copy."""
+        """The offset and the head of the last frame that was read. If the file no longer has that
+        head there, the log was replaced, as by a restored copy.
+        """
         self._segment: Segment | None = None
 
     def has_news(self) -> bool:
@@ -81,7 +86,9 @@ class Tail:
         return self._synced.read() != self._seen
 
     def read(self, after: int = 0) -> Iterator[EntryBlock]:
-        """Yield what is new, at least all that was acknowledged. After an error, make another.
+        """Yield the entries that are new since the last call, at least all acknowledged ones.
+
+        After an error, this `Tail` cannot be used again.
 
         Args:
             after: entries up to this index may be left out.
@@ -114,13 +121,15 @@ class Tail:
     def _may_be_too_old(self, newest: int, end: int) -> bool:
         """Tell whether a power failure may have left acknowledged entries after the end in SYNCED.
 
-        A node corrects SYNCED when it opens the log. While it runs, what follows is not synced yet.
+        A node corrects SYNCED when it opens the log. While a node runs, the frames after the end in
+        SYNCED are not synced yet, and must not be read.
         """
         if self._synced.status.st_mtime_ns < time.time_ns() - boot_time_ns():
             return True
         if self._has_node:
             return False
-        # A copy has new times. The lock is tried last, because no node can start while it is held.
+        # The files of a copy have new times, so the check above misses a copy that was made after a
+        # power failure. The lock is tried last, because no node can start while it is held.
         with suppress(OSError, StorageLockedError), FileIO(self._path_of(newest)) as file:
             has_more = any(os.pread(file.fileno(), FRAME.size, end))
             if has_more or segment_paths(self._directory)[-1] != self._path_of(newest):
@@ -134,7 +143,8 @@ class Tail:
             try:
                 return synced, *unpack_synced(synced, self._directory)
             except DataLossError:
-                if torn == (torn := synced):  # otherwise it was being written
+                # Only the same bad content twice is damage; once may be a concurrent write.
+                if torn == (torn := synced):
                     raise _lost(Path(self._synced.path), "damaged") from None
                 time.sleep(_LOOK_S)
         raise PurgedError("the log was replaced")

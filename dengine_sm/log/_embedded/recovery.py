@@ -54,7 +54,9 @@ def recover(directory: Path) -> list[Segment]:
 
 
 def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segment], int]:
-    """Check every byte of a log, or its last files with at least so many; change nothing.
+    """Check a log's last files, which together have at least `least_bytes`; change nothing.
+
+    By default, every byte of the log is checked.
 
     Returns:
         The files, and the size of what a crash left of an unfinished append.
@@ -122,7 +124,8 @@ def check_skipped(segment: Segment) -> None:
 def _unfinished_bytes(segment: Segment) -> int:
     data = segment.path.read_bytes()
     rest = len(data[segment.end :].rstrip(b"\0"))
-    # SYNCED may be old after a power failure: a later sound frame shows that this one was synced.
+    # SYNCED may be old after a power failure. A sound frame further on shows that the damaged frame
+    # had been synced, and so is no unfinished append.
     for place in _MAYBE_FRAME.finditer(data, segment.end + 1, segment.end + rest):
         if next(frames_in(data, segment, place.start()), None):
             raise _lost(segment.path, f"damaged at offset {segment.end}, with entries after it")

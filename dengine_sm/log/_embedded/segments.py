@@ -52,7 +52,7 @@ _PLACE_EVERY_BYTES = 1 << 16
 _BLOCK_BYTES = 1 << 20
 
 Frame = tuple[int, int, memoryview]
-"""The offset, the number of entries and the payload."""
+"""A frame of a log file: its offset, its number of entries and its payload."""
 
 
 @attrs.define(eq=False)
@@ -65,18 +65,22 @@ class Segment:
     """All entries of a file have the same term."""
     first_index: int
     before: LogId
-    """Id of the entry before the first."""
+    """The id of the entry before this file's first entry."""
     times: tuple[int, int]
-    """Times of its last entry, at first those of the entry before it."""
+    """The wall-clock and elapsed time of the file's last entry. Until a frame is read or written,
+    they are those of the entry before the file.
+    """
     end: int = HEADER.size
-    """Offset after the last frame."""
+    """The offset in the file after the last frame that was read or written."""
     next_index: int = 0
     places: list[tuple[int, int]] = attrs.field(factory=list)
-    """Index and offset of a frame every 64 KiB."""
+    """The first log index and the offset of one frame in every 64 KiB, for seeking in the file."""
     is_checked: bool = True
-    """If not, `end` and `next_index` come from its size and the next file's header."""
+    """Whether the start has read and checked the file's frames. If not, `end` and `next_index` come
+    from the file's size and from the next file's header.
+    """
     allows_envelopes: bool = False
-    """Whether this process has raised the version in the header."""
+    """Whether this process has raised the version in the file's header, as envelopes require."""
 
     def note_frame(self, offset: int, end: int, count: int) -> None:
         if not self.places or offset - self.places[-1][1] >= _PLACE_EVERY_BYTES:
@@ -85,7 +89,7 @@ class Segment:
         self.next_index += count
 
     def place_before(self, index: int) -> tuple[int, int]:
-        """Return first index and offset of a frame at or before the one that holds an index."""
+        """Return the first log index and the offset of a frame from which `index` is reached."""
         at = bisect_right(self.places, (index, self.end)) - 1
         return self.places[at] if at >= 0 else (self.first_index, HEADER.size)
 
@@ -104,7 +108,8 @@ def create_log(
     Later entries get a higher term, so that their ids differ from any that were lost.
     """
     with storage_errors(directory, "create the log"):
-        # One that exists may be a link or a mount point, or have others' files: it is not replaced.
+        # An existing directory is filled in place, because it may be a link or a mount point, or
+        # have other programs' files.
         is_there = os.path.lexists(directory)
         aside = directory.with_name(f"{directory.name}-{secrets.token_hex(4)}.new")
         make_directory(filled := directory if is_there else aside)
@@ -158,7 +163,10 @@ def first_id(directory: Path) -> LogId:
 
 
 def time_at(directory: Path, index: int) -> int:
-    """Return the time of an entry; if the log does not tell, that of the next one, or 0."""
+    """Return the wall-clock time of the entry at `index`.
+
+    If the log does not have that time, return the time of the next entry, or 0 without one.
+    """
     paths = segment_paths(directory)
     at = bisect_right(paths, directory / f"{index + 1:020}.log")
     if not at:
@@ -171,7 +179,7 @@ def time_at(directory: Path, index: int) -> int:
 
 
 def is_unfinished(path: Path) -> bool:
-    """Tell whether a file is the SYNCED that a crash left of a new log without a segment."""
+    """Tell whether `path` is a new log's SYNCED, which a crash may leave without a segment."""
     return path.name == "SYNCED" and path.read_bytes() == pack_synced(1, HEADER.size)
 
 
@@ -230,7 +238,7 @@ def decode_frames(
     Args:
         fd: the open file. The pieces of a large command may precede the frames.
         segment: describes that file.
-        frames: have valid checksums.
+        frames: the frames, whose checksums are valid.
         index: the index of the first entry in the frames.
         first_index: earlier entries are skipped.
     """

@@ -51,15 +51,23 @@ from dengine_sm.log.contract import Batch, Coming, Committed, PurgedError
 
 _RESERVE_BYTES = 1 << 20
 _ZEROS = bytes(1 << 16)
-"""Linux caches a file in pieces as large as its writes, and each sync looks at a whole piece."""
+"""The block of zeros with which a file is filled ahead of its frames. It is small, because Linux
+caches a file in pieces as large as its writes, and each sync looks at a whole piece.
+"""
 _LOOK_S = 0.002
-"""Least time between two looks at the disk's room; one takes 4 % of an append to a fast disk."""
+"""The least time between two checks of the disk's free space; a check takes 4 % of an append to a
+fast disk.
+"""
 _SETTLED_NS = 2 * 10**9
-"""File systems round their times, so two changes of a directory within this may get the same."""
+"""How old a directory's change time has to be before it is trusted. File systems round their times,
+so two changes within this span may get the same time.
+"""
 _READ_BLOCKS = 16
 _PIECE_BYTES = 1 << 19
 _BRIEF_BYTES, _BRIEF_S = 1 << 16, 0.001
-"""The event loop writes a frame itself only if it is smaller, and the last sync was shorter."""
+"""The event loop writes a frame itself only if the frame is smaller than `_BRIEF_BYTES`, and the
+last sync took less than `_BRIEF_S`.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -91,9 +99,13 @@ class FileLog:
         self._reserved = 0
         self._next_look_s = 0.0
         self._has_pieces = False
-        """Whether the file has pieces of a command whose entry has to follow in it."""
+        """Whether the open file has pieces of a large command whose entry still has to follow in
+        that file.
+        """
         self._is_beginning = False
-        """An attempt to begin a file has failed. It may exist, so the old one must not grow."""
+        """Whether an attempt to begin a new file has failed. The new file may exist, so the old
+        file must not grow.
+        """
         self._worker: Worker | None = None
         self._scrubbing: asyncio.Task[None] | None = None
         self._broken: StorageError | None = None
@@ -102,7 +114,9 @@ class FileLog:
         self._arrived: asyncio.Future[None] | None = None
         self.syncs = Durations()
         self.may_block = False
-        """Whether the event loop does brief syncs itself: a thread costs as much as a fast disk."""
+        """Whether the event loop does brief syncs itself, because handing them to a thread costs as
+        much as a sync on a fast disk.
+        """
         self._sync_s = 0.0
 
     # Life
@@ -155,14 +169,15 @@ class FileLog:
         """Sync what a killed process may have left unsynced: its last append, and new files."""
         synced_segment, synced_end = read_synced(self.directory / "SYNCED")
         start = synced_end if synced_segment == newest.first_index else HEADER.size
-        # Written again: after a sync that failed, another one does nothing and reports no error.
+        # The frames are written again, because after a failed sync a second sync would write
+        # nothing and report no error.
         write_at(self._fd, os.pread(self._fd, newest.end - start, start), start)
         sync_data(self._fd)
         sync_path(self.directory)
         sync_path(self.directory.parent)
 
     async def close(self) -> None:
-        """Close the files; the follower ends."""
+        """Close the log's files, which ends `follow`."""
         worker, self._worker = self._worker, None
         if worker is None:
             return
@@ -194,7 +209,7 @@ class FileLog:
 
     @property
     def synced_index(self) -> int:
-        """Index of the newest entry that another process can see; `last_log_id` follows it."""
+        """The index of the newest entry that another process can see; `last_log_id` may lag."""
         return self._segments[-1].next_index - 1 if self._segments else 0
 
     def bytes_since(self, index: int) -> int:
@@ -207,8 +222,8 @@ class FileLog:
 
     def require_in_place(self) -> None:
         """Raise `StorageError` unless the file that is appended to still has its path."""
-        # After a look at a file's times, Linux records the next write's time exactly, which makes
-        # it a third slower. So the file is looked at only if the directory's entries have changed.
+        # After a `stat` of a file, Linux records the next write's time exactly, which makes that
+        # write a third slower. So the file is checked only if the directory's entries have changed.
         path, opened = self._place
         try:
             folder = os.stat(self._folder)
@@ -240,7 +255,7 @@ class FileLog:
         try:
             parts = await self._write_ahead(worker, batch.commands) if is_large else batch.commands
             times = self._clock.stamp()
-            fields = (*times, tuple(parts))  # faster than lists
+            fields = (*times, tuple(parts))  # tuples are encoded faster than lists
             frame = encode((*fields, batch.envelopes) if batch.envelopes else fields)
             is_brief = len(frame) < _BRIEF_BYTES and self._sync_s < _BRIEF_S
             if self.may_block and is_brief and worker.is_idle:
@@ -259,7 +274,10 @@ class FileLog:
                 self._has_pieces = False
 
     async def _write_ahead(self, worker: Worker, commands: list[bytes]) -> list[bytes | list[int]]:
-        """Write large commands in pieces, and return the offsets of these in their place."""
+        """Write the large commands in pieces, and return what the batch's frame has to hold.
+
+        In the result, each large command is replaced by the offsets of its pieces.
+        """
         parts: list[bytes | list[int]] = []
         for command in commands:
             starts = range(0, len(command), _PIECE_BYTES)
@@ -277,7 +295,9 @@ class FileLog:
         times: tuple[int, int] = (0, 0),
         tell: Callable[..., object] = call,
     ) -> int:
-        """Write a frame, sync it, and note its end, the order that recovery relies on.
+        """Write a frame, sync it, and then record its end in SYNCED.
+
+        Recovery relies on this order: it takes everything before the end in SYNCED as synced.
 
         Args:
             payload: content of the frame.
@@ -295,7 +315,7 @@ class FileLog:
             is_overwritten = os.pread(self._synced_fd, SYNCED.size, 0) != self._synced
         except OSError:
             is_overwritten = False  # then the write fails, and says why
-        if is_overwritten:  # as by `cp`, which keeps the inodes
+        if is_overwritten:  # the log was overwritten in place, as by `cp`, which keeps inodes
             self._broken = _replaced(self.directory)
             raise self._broken
         segment = self._segments[-1]
@@ -312,7 +332,7 @@ class FileLog:
         end = offset + len(frame)
         try:
             if (now_s := time.perf_counter()) >= self._next_look_s:
-                require_room(segment.path)  # also notices that it was deleted
+                require_room(segment.path)  # this also notices that the file was deleted
                 self._next_look_s = now_s + _LOOK_S
             if end > self._reserved and not self._has_pieces:
                 self._reserve(end)
@@ -348,7 +368,9 @@ class FileLog:
             self._broken = StorageError(f"{segment.path}: cannot sync: {exc.strerror}")
             raise self._broken from exc
         try:
-            self.require_in_place()  # after the sync: a copy of the directory may miss the frame
+            # This is checked after the sync, because a copy that has replaced the directory
+            # meanwhile may lack the frame.
+            self.require_in_place()
         except StorageError as exc:
             self._broken = exc
             raise
@@ -356,7 +378,11 @@ class FileLog:
     def _announce(
         self, batch: Batch, index: int, term: int, times: tuple[int, int], is_early: bool
     ) -> None:
-        """Note a batch that is being synced; hand it on if the event loop is free meanwhile."""
+        """Remember the batch that is being synced, for `_commit`.
+
+        With `is_early`, the sync runs in a thread, so `follow` yields the entries as `Coming`
+        meanwhile.
+        """
         entries = EntryBlock(index, term, [times] * len(batch.commands), batch.commands)
         self._announced = Committed(entries, batch)
         if is_early:
@@ -364,14 +390,14 @@ class FileLog:
             self._wake_follower()
 
     def _commit(self) -> None:
-        """Hand on the batch that was announced last."""
+        """Let `follow` yield the batch that `_announce` has remembered, now that it is synced."""
         self._last_id = self._announced.entries.last_id
         self._queue.append(self._announced)
         del self._announced
         self._wake_follower()
 
     def _reserve(self, end: int) -> None:
-        """Fill the file with zeros beyond `end`; without room for that, it grows by itself."""
+        """Fill the file with zeros beyond `end`; if that fails, the file grows with each frame."""
         with suppress(OSError):
             for offset in range(end, end + min(_RESERVE_BYTES, end), len(_ZEROS)):
                 write_at(self._fd, _ZEROS, offset)
@@ -422,7 +448,7 @@ class FileLog:
             self._arrived.set_result(None)
 
     def _read(self, first_index: int, last: int) -> list[EntryBlock]:
-        """Read some blocks from the files, beginning with an index and at most up to another."""
+        """Read some blocks of entries from the files, from `first_index` to at most `last`."""
         if first_index < self.first_index:
             raise PurgedError(f"the log begins at index {self.first_index}, not {first_index}")
         for segment in self._segments:
