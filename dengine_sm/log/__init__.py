@@ -1,10 +1,19 @@
-"""The commit log.
+"""The commit log: its contract, the log of a single node, and the log of a cluster.
 
-contract.py   what a node needs of a log
-_embedded/    the log of a single node, in local files
-shared.py     the log of a cluster, on any `LogStore`; the modules not listed here are its parts
-store.py      what that log needs of its servers
-_abilities.py what a given log can do beyond the contract
+contract.py             what a node needs of a log
+_abilities.py           what a given log can do beyond the contract
+_embedded/              the log of a single node, in local files
+shared.py               the log of a cluster, on any `LogStore`
+store.py                what the log of a cluster needs of its servers
+
+These modules are used with every log:
+
+_envelopes.py           the envelope that puts a custom machine's command into a session
+_version_entries.py     the entry that changes the version of a custom machine
+_retention.py           how many snapshots a retention keeps
+_answer_comparison.py   the checksums of a custom machine's answers, and their comparison
+
+All other modules are parts of the log of a cluster; `shared.py` says how they fit together.
 """
 
 from dengine_sm._base.lazy import import_on_use

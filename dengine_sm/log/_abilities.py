@@ -50,10 +50,11 @@ class SupportsConversion(Protocol):
 
 
 class LogAbilities:
-    """Has an attribute for each optional protocol: the log if it offers that, and otherwise None.
+    """Knows which optional protocols a log offers.
 
-    A node shares one with all its parts. It calls `decide` before and after it opens the log,
-    because a wrapper may have something to forward to only while it is open.
+    The attribute for a protocol is the log itself if the log offers that protocol, and otherwise
+    None. All parts of a node share one instance. The node calls `decide` before and after it opens
+    the log, because a wrapper may have something to forward to only while it is open.
     """
 
     def __init__(self, log: contract.CommitLog) -> None:
@@ -61,7 +62,7 @@ class LogAbilities:
         self.decide(is_open=False)
 
     def decide(self, *, is_open: bool) -> None:
-        """Look at the log's members; this reads properties, and calls no method."""
+        """Set the attributes from the log's members; this reads properties, but calls no method."""
         log = self.log
         is_shared = attribute(log, "is_shared")
         self.shared = shared = cast("contract.SharedCommitLog", log) if is_shared else None
@@ -79,22 +80,22 @@ class LogAbilities:
 
         self.hurry = _find(shared, contract.SupportsHurry)
         self.comparison = _find(shared, contract.SupportsComparison)
-        # The property has no value before `open`, and a log might cache a wrong one.
+        # `cluster_id` has no value before `open`, and a log might cache a wrong value if asked.
         self.cluster_id = _find(shared, contract.SupportsClusterId) if is_open else None
 
     @property
     def outage(self) -> str:
-        """The value of `SupportsOutage`, which a log may leave unset or None until it has one."""
+        """Why a shared log is out of reach; empty if its `outage` is empty, unset or None."""
         return getattr(self.shared, "outage", None) or ""
 
     @property
     def divergence(self) -> str:
-        """The value of `SharedLog.divergence`; a stopped node asks too, when it may be gone."""
+        """The value of `SharedLog.divergence`; empty for another log, or a closed wrapper."""
         return getattr(self.cluster, "divergence", None) or ""
 
     @property
     def syncs(self) -> Durations | None:
-        """The value of `SupportsSyncTimes`; a stopped node asks too, when it may be gone."""
+        """The durations of the log's syncs; None if the log lacks them, as a closed wrapper may."""
         return getattr(self._sync_times, "syncs", None)
 
     def reached_for_s(self) -> float:
@@ -110,5 +111,6 @@ class LogAbilities:
 def _find(log: object, protocol: Callable[..., T]) -> T | None:
     try:
         return offered(log, protocol)
-    except Exception:  # the property exists, and its error is for the caller that needs its value
+    # The property exists, but has raised. The caller that needs its value will get that error.
+    except Exception:
         return cast("T", log)

@@ -1,4 +1,4 @@
-"""Compares the answers of one state of a custom machine with those that hosts have told.
+"""Compares a custom machine's answers with the checksums that hosts have appended to the log.
 
 Each entry has a checksum of its answer, which is 4 bytes in little-endian order. The checksum of
 several entries is the CRC-32 of these. Both are part of the log's format, `answers/1`:
@@ -8,8 +8,9 @@ several entries is the CRC-32 of these. Both are part of the log's format, `answ
     an entry without a command    3; also a retry, and the entry that opens a session
     any other answer              the CRC-32 of its value
 
-A machine with `SupportsAnswerLimit` omits values depending on its chunks. So it counts every
-answer as one without a value, and is compared only with machines that do the same.
+A machine with `SupportsAnswerLimit` omits values depending on its chunks. So every answer of such a
+machine counts as an answer without a value, and the machine is compared only with machines that do
+the same.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ REJECTED, NO_VALUE, NO_COMMAND = 1, 2, 3
 
 _WORD = struct.Struct("<I")
 _KEPT = 1 << 18
-"""The answers of at least this many entries stay in memory."""
+"""The checksums of the answers to at least this many entries stay in memory."""
 _APPLIED = Outcome.APPLIED
 
 
 class Told(NamedTuple):
-    """How a host has answered the entries `[first, last]`."""
+    """The checksum that a host has appended to the log for its answers to `[first, last]`."""
 
     first: int
     last: int
@@ -42,7 +43,7 @@ class Told(NamedTuple):
 
     @property
     def place(self) -> str:
-        """The log indexes, for a message."""
+        """The range of log indexes in words, for an error message."""
         if self.first == self.last:
             return f"the log index {self.first}"
         return f"the log indexes {self.first} to {self.last}"
@@ -61,24 +62,30 @@ def checksums_of(results: Iterable[ApplyResult]) -> list[int]:
 
 
 class AnswerComparison:
-    """Keeps the checksums of the latest consecutive answers, and compares what hosts tell.
+    """Keeps the checksums of this node's latest answers, and compares those of other hosts.
 
-    It does not use the notes in the data directory. Those keep the first answer that any run has
-    given, and would raise an alarm about a state that a repair has replaced.
+    It does not use the checksums that `AnswerNotes` keeps in the data directory. That file has the
+    first answer that any run has given, and would raise an alarm about a state that a repair has
+    replaced.
 
     Args:
         has_values: False for a machine with `SupportsAnswerLimit`.
-        on_compared: is called with what a host has told, and whether this state agrees.
+        on_compared: is called with a host's checksum, and whether this node's answers agree.
     """
 
     def __init__(self, has_values: bool, on_compared: Callable[[Told, bool], None]) -> None:
         self._has_values, self._on_compared = has_values, on_compared
         self._first, self.last, self._words = 1, 0, bytearray()
         self._waiting: list[tuple[int, Told]] = []
-        """A heap of what was told of entries that are not applied yet, by their last index."""
+        """A heap of the hosts' checksums for entries that this node has not applied yet, ordered by
+        their last index.
+        """
 
     def add(self, first: int, commands: Sequence[bytes], checksums: Sequence[int]) -> None:
-        """Note the `checksums_of` a chunk's results; after a gap, forget the earlier ones."""
+        """Keep the checksums of a chunk's answers, and compare the hosts' checksums that waited.
+
+        If the chunk does not follow the previous chunk, the earlier checksums are dropped.
+        """
         if first != self.last + 1:
             self.forget()
             self._first = first
@@ -100,7 +107,7 @@ class AnswerComparison:
         self._first, self.last, self._words = 1, 0, bytearray()
 
     def hear(self, told: Told) -> None:
-        """Compare what a host has told, now or when its entries are applied."""
+        """Compare a host's checksum with this node's answers, now or once they are known."""
         if told.last <= self.last:
             self._compare(told)
         else:
@@ -119,7 +126,7 @@ class AnswerComparison:
         return [word for (word,) in _WORD.iter_unpack(self._slice(first, last))]
 
     def next_command(self, after: int) -> int:
-        """Return the index of the first kept command after an index; one after `last` if none."""
+        """Return the first kept log index after `after` that has a command; else `last + 1`."""
         index, words = max(after + 1, self._first), self._words
         while index <= self.last:
             if _WORD.unpack_from(words, (index - self._first) * _WORD.size) != (NO_COMMAND,):
@@ -128,12 +135,15 @@ class AnswerComparison:
         return index
 
     def to_tell(self, node: str, after: int, cuts: Iterable[int]) -> list[Told]:
-        """Return the answers after an index, in ranges that begin with a command.
+        """Return checksums of this node's answers after an index, for appending to the log.
+
+        Each checksum covers a range of entries that begins with a command.
 
         Args:
             node: the name of this host.
-            after: the last index that needs no telling.
-            cuts: a range ends at each, so that a host which begins there can compare the next.
+            after: the last log index for which no checksum has to be appended.
+            cuts: the log indexes at which a range has to end, so that a host which starts from a
+                snapshot there can compare the next range.
         """
         ranges = []
         for last in sorted({self.last, *(one for one in cuts if one < self.last)}):

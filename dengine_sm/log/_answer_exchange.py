@@ -27,7 +27,9 @@ from dengine_sm.log.store import Place, StoreFullError
 _TELL_S = 1.0
 _POLL_S = 0.25
 _STALE_S = 2.5
-"""A host that was frozen or cut off for longer is not live, so a purge has not waited for it."""
+"""A host that has been frozen or cut off for longer than this reads the log to its end before it
+appends checksums. It did not count as live, so a purge has not waited for it.
+"""
 _ALARM = (
     "%s, so their states may differ. Either a rule has changed without a new snapshot_format, or "
     "a command was sent before every host understood it, or apply is not deterministic. To repair "
@@ -40,7 +42,10 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 class AnswerExchange:
-    """One node's part; it does nothing until the node calls `compare`."""
+    """Appends the checksums of this node's answers to the log, and compares those of other hosts.
+
+    It does nothing until the node calls `compare`.
+    """
 
     def __init__(
         self, client: StoreClient, appender: Appender, follower: Follower, membership: Membership
@@ -53,14 +58,20 @@ class AnswerExchange:
     def begin(self) -> None:
         """Forget the previous run of the node."""
         self.difference = ""
-        """Describes the first difference that this run has found; empty without one."""
+        """Describes the first difference between hosts' answers that this run has found; else
+        empty.
+        """
         self._comparison: AnswerComparison | None = None
         self._told_to = 0
-        """The log has this host's answers up to this index, from this host or from another."""
+        """The log index up to which the log has checksums that match this host's answers, whichever
+        host has appended them.
+        """
         self._in_touch_s: float | None = None
         """When `_tell` has last succeeded; None for a node that only compares, such as a client."""
         self.has_heard_erased = False
-        """Whether a host has told of erased entries since `erase`, as one that lags may."""
+        """Whether a host has appended a checksum of erased entries since `erase`, as a host that
+        lags may do.
+        """
 
     def compare(self, *, has_values: bool) -> AnswerComparison:
         """Return the comparison to which the node adds the answers of its machine."""
@@ -85,7 +96,10 @@ class AnswerExchange:
         logger.error(_ALARM, self.difference)
 
     def run(self) -> Coroutine[None, None, None]:
-        """Return the work of a host that has caught up: to tell its new answers every second."""
+        """Return a coroutine that appends the checksums of new answers every second.
+
+        The node calls this once it has caught up with the log.
+        """
         # This is set here, because a brief run of the node may stop before the task begins.
         self._in_touch_s = time.monotonic()
         return self._repeat()
@@ -97,13 +111,13 @@ class AnswerExchange:
             await self._tell()
 
     async def finish(self) -> None:
-        """Tell the last answers after `run` was cancelled, unless the log is slow."""
+        """Append the last answers' checksums after `run` was cancelled, unless the log is slow."""
         with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S):
                 await self._tell()
 
     async def _tell(self) -> None:
-        """Append the answers that the log does not have; after a failure, the next call does."""
+        """Append the checksums that the log lacks; after a failure, the next call tries again."""
         if self._in_touch_s is None:
             return
         with suppress(Exception):  # also a bug of the store; an outage has its own warning
@@ -126,32 +140,35 @@ class AnswerExchange:
         return comparison.next_command(max(self._told_to, self._follower.decoder.erased_to))
 
     async def erase(self, index: int) -> None:
-        """Have all hosts keep their answers up to an index to themselves, because of a purge."""
+        """For a purge, tell all hosts to append no checksums of their answers up to `index`."""
         self.has_heard_erased = False
         await self._follower.tell(pack_erased(self._client.metadata.node, index))
 
     async def tell_raised(self, index: int) -> None:
-        """Tell the other nodes that this one stops at an entry, so that they need not wait."""
+        """Tell the other nodes that the machine has raised at an entry, so that none waits."""
         if self._follower.decoder.raised_at.get(node := self._client.metadata.node) != index:
             await self._appender.offer(pack_raised(node, index))
 
     async def is_answered(self, index: int) -> bool:
         """Tell whether a host has got past the entry at which this node has stopped applying.
 
-        It waits until every other live node has raised there too, or has stopped. A host that lags
-        or falls silent, or one of 0.7.0, may acknowledge the command; so limit the time.
+        This waits until every other live node has raised at that entry too, or has stopped. A host
+        that lags, falls silent or runs 0.7.0 may still acknowledge the command, and the wait may
+        not end; so the caller has to limit the time.
         """
         client, decoder = self._client, self._follower.decoder
         seen: set[str] = set()
         while decoder.answered_to < index:
-            # The members come first: a host tells its answers before it leaves.
+            # The members are read before the log. A host appends its checksums before it leaves, so
+            # the read below finds those of every host that is no member any more.
             others = {one.name for one in await client.members()} - {client.metadata.node}
             if any(one.position.index >= index for one in await client.manifest.published()):
                 return True
             tail = await client.tail(Place(decoder.position.sequence))
             while decoder.position.sequence < tail and decoder.answered_to < index:
                 read = partial(client.read, Place(decoder.position.sequence))
-                decoder.read(await client.retry.call("read the log", read))  # nothing applies them
+                # The records only update the decoder, because the applier has stopped.
+                decoder.read(await client.retry.call("read the log", read))
             seen |= others
             serving = {
                 one for one, duty in decoder.duties.items() if duty.activity != Activity.STOPS

@@ -30,11 +30,13 @@ class Appender:
         self.sent: dict[int, Batch] = {}
         """Batches that were sent and not read back, by key."""
         self._stored: deque[tuple[float, int]] = deque()
-        """When their appends returned."""
+        """For each stored batch that was not read back at once, the time at which its append
+        returned, and its key.
+        """
         self._keys = count(secrets.randbits(62) + 1)
 
     def begin(self) -> None:
-        """Start anew, possibly on another event loop."""
+        """Reset the appender when the log is opened, which may be on another event loop."""
         self._appending = asyncio.Lock()
         self.sent.clear()
 
@@ -47,7 +49,7 @@ class Appender:
                 data = pack_commands(key, clock.stamp(), batch.commands, batch.envelopes)
                 await self._store(key, "log", data)
         except DEngineError as exc:
-            if self.sent.pop(key, None) is batch:  # else it was read back
+            if self.sent.pop(key, None) is batch:  # otherwise the follower has read it back
                 batch.fail(outcome_of(exc))
             return
         if key in self.sent:
@@ -59,10 +61,10 @@ class Appender:
             return await self._store(next(self._keys), kind, data, read)
 
     async def offer(self, state: bytes) -> None:
-        """Try once, and briefly, to append a `state` record; a full store deletes nothing for it.
+        """Try once, and briefly, to append a `state` record; delete no history to make room.
 
         Raises:
-            DEngineError, TimeoutError: it may not be stored.
+            DEngineError, TimeoutError: the record may not be stored.
         """
         client = self._client
         async with self._appending, asyncio.timeout(ANSWER_S):
@@ -86,10 +88,10 @@ class Appender:
 
 
 def outcome_of(error: DEngineError) -> DEngineError:
-    """Return what the callers of a batch get when it was not stored for certain."""
+    """Return the error for the callers of a batch whose append has failed or is in doubt."""
     if isinstance(error, InDoubtError | DataLossError):
         return lasting_like(error, ProposalOutcomeUnknown(f"{error}; the command may be committed"))
     kind = NotRunningError if isinstance(error, NotRunningError) else CommitLogError
     refusal = kind(f"{error}; nothing was committed")
-    refusal.__cause__ = error  # a purge tells by its class that the store is full
+    refusal.__cause__ = error  # a purge recognizes a full store by the class of the cause
     return lasting_like(error, refusal)

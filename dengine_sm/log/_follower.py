@@ -29,22 +29,26 @@ class Follower:
     def __init__(self, client: StoreClient, appender: Appender) -> None:
         self._client, self._appender = client, appender
         self.decoder = RecordDecoder(Position(), 0, 0, "", LogClock(SystemClock()), {})
-        """Knows what was read; this first one reads nothing, and answers until the log is open."""
+        """Decodes the records, and keeps what they say. `decode_from` replaces it; this first
+        decoder only gives empty answers until the log is open.
+        """
         self.published: list[Published] = []
         """The snapshots at which reading can begin, the newest first."""
         self.fetched: SnapshotMetadata | None = None
         self.reproducible_format: str | None = None
         """The custom format in which this node's equal states give identical snapshots."""
         self.on_answers: Callable[[Told], None] = lambda told: None
-        """Each decoder gets it; see `RecordDecoder.on_answers`."""
+        """Is called with each checksum of answers that a host has appended; every new decoder gets
+        this callback.
+        """
         self.has_caught_up = False
-        """Whether it has reached the end of the log since that was opened."""
+        """Whether the follower has reached the end of the log since the log was opened."""
         self._is_applying = False
-        """Whether the follower waits for its node, and so reads nothing."""
+        """Whether the follower waits for its node to apply entries, and so reads nothing."""
         self._logged_divergence, self._reaches_beginning = "", False
 
     async def follow(self, first_index: int) -> AsyncGenerator[Committed | SnapshotMark]:
-        """Yield committed entries from an index on, and marks, until the log is closed."""
+        """Yield the committed entries and snapshot marks from an index on, until the log closes."""
         if not (client := self._client).is_open:
             return
         start = next((one for one in self.starts() if one.index < first_index), None)
@@ -53,7 +57,7 @@ class Follower:
             raise PurgedError(f"the log begins at index {oldest}, not {first_index}")
         retention = self.decoder.retention
         decoder, place = self.decode_from(start, first_index), Place(start.sequence)
-        decoder.retention = retention  # it also holds during a rebuild
+        decoder.retention = retention  # the known retention also holds during a rebuild
         client.metadata.advance(place)
         while client.is_open:
             try:
@@ -79,7 +83,10 @@ class Follower:
                     client.progress.set()
 
     def _log_divergence(self) -> None:
-        """Raise the alarm on a node that goes on: in a tie, and in a majority that may be wrong."""
+        """Log an error, once, if the replicas' snapshots differ and this node keeps running.
+
+        A node keeps running in a tie, and when it is in the majority, which may be wrong too.
+        """
         if (divergence := self.decoder.divergence) not in ("", self._logged_divergence):
             self._logged_divergence = divergence
             logger.error(
@@ -89,10 +96,11 @@ class Follower:
             )
 
     async def _read(self, after: Place) -> Sequence[Record]:
-        """Return the next records, if there are some soon."""
+        """Return the next records; none if the store has no new record soon, or is out of reach."""
         client = self._client
         began_s, furthest = time.monotonic(), client.metadata.place
-        is_first = not client.has_read  # a start ends, while a running node waits for a remedy
+        # A lasting error ends a start, whereas a running node waits until the error is remedied.
+        is_first = not client.has_read
         try:
             records = () if client.loss else await client.read(after)
         except DEngineError as exc:
@@ -118,7 +126,7 @@ class Follower:
         return records
 
     def starts(self) -> list[Position]:
-        """Return from where entries can be counted, the newest first."""
+        """Return the positions at which reading the log can begin, the newest first."""
         starts = [one.position for one in self.published]
         return [*starts, Position()] if self._reaches_beginning or not starts else starts
 
@@ -132,7 +140,7 @@ class Follower:
         return self._reaches_beginning
 
     def decode_from(self, start: Position, first_index: int) -> RecordDecoder:
-        """Begin to count entries at a position."""
+        """Replace the decoder by a new one that numbers the entries from `start` on."""
         client, fetched, self._reaches_beginning = self._client, self.fetched, False
         client.clock.observe(start.time_ms, start.elapsed_ms)
         term, node = client.identity.created_s, client.metadata.node
@@ -140,14 +148,15 @@ class Follower:
             start, first_index, term, node, client.clock, self._appender.sent
         )
         decoder.on_answers = self.on_answers
-        # A custom snapshot may be of a node that does not declare it reproducible.
+        # A fetched snapshot counts as this node's own when checksums are compared. But a custom
+        # machine's snapshot does not, because its writer may not declare it reproducible.
         is_at_start = fetched and fetched.last_included.index == start.index == first_index - 1
         if fetched and is_at_start and fetched.format != self.reproducible_format:
             decoder.marks[start.index].checksum = checksum_to_tell(fetched, None)
         return decoder
 
     async def read_barrier(self) -> int:
-        """Ask where the log ends, and return the index that is reached when that is read."""
+        """Wait until the log is read to its present end, and return the last entry's index."""
         furthest = self._client.metadata.place
         if (tail := await self._client.tail(furthest)) < furthest.position:
             cause = f"it ends at record {tail}, the node has read {furthest.position}"
@@ -165,7 +174,11 @@ class Follower:
         return told_at
 
     async def until(self, is_reached: Callable[[], bool], *, outlasts_apply: bool = False) -> None:
-        """Wait as long as records are read: the node may have much to catch up."""
+        """Wait until `is_reached()`; raise `CommitLogError` if the follower makes no progress.
+
+        The timeout starts again with each read, because the node may have much to catch up. With
+        `outlasts_apply`, the time in which the node applies entries does not count.
+        """
         client = self._client
         while not is_reached():
             if client.loss or not client.is_open:

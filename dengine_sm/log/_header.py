@@ -1,8 +1,8 @@
 """The header of a shared log: whose data it holds, and the place that it was created for.
 
-It is a `state` record, which earlier releases ignore. The first one after the newest published
-snapshot counts, so the log's order decides between nodes that start together. Nodes repeat it
-after each mark, because the records before a snapshot get trimmed.
+The header is a `state` record, which earlier releases ignore. The first header after the newest
+published snapshot counts, so the log's order decides between nodes that start together. Nodes
+repeat the header after each snapshot mark, because the records before a snapshot get trimmed.
 
     name     the snapshot format up to its slash, such as `machine Shop` or `kv`; for a custom
              machine without a format, `class NAME`
@@ -25,7 +25,8 @@ from dengine_sm.log._records import Header, Origin, format_in, header_in
 from dengine_sm.log.store import LogStore, Place, Record, SupportsOwnLogHint, SupportsPlace
 
 UNNAMED = "class "
-"""Precedes the class of a custom machine that has no `snapshot_format`."""
+"""The prefix before the class name in the header of a custom machine without a `snapshot_format`.
+"""
 
 
 @attrs.frozen
@@ -33,44 +34,46 @@ class MachineDescription:
     """The state machine of the node that opens a log, as far as the header's checks need it."""
 
     formats: Sequence[str]
-    """The snapshot formats that it reads; it writes the first."""
+    """The snapshot formats that the machine reads; it writes the first one."""
     class_name: str
     is_strict: bool = False
     may_create: bool = True
 
     @property
     def name(self) -> str:
-        """What a header calls it."""
+        """The name of this machine in a log's header."""
         return name_in(self.formats[0]) or UNNAMED + self.class_name
 
     def reads(self, name: str) -> bool:
-        """Tell whether the data of this name is its own."""
+        """Tell whether a log whose header has this name holds the data of this machine."""
         return name == self.name or name in map(name_in, self.formats)
 
     def is_too_old_for(self, format: str) -> bool:
-        """Tell whether a later release has written its data in this format."""
+        """Tell whether `format` is a later release's version of this built-in machine's format."""
         return bool(newest_built_in(format)) and is_older(self.formats[0], format)
 
 
 class Found(NamedTuple):
-    """What the records after a snapshot say about their owner."""
+    """What `find_header` has learned about whose log this is, from the records after a snapshot."""
 
     header: Header | None
     first_format: str
-    """That of the first node with a URL; 0.4.0 records it."""
+    """The snapshot format of the first node that has opened the log by a URL. Release 0.4.0 records
+    that format, but no header.
+    """
     is_empty: bool
     """Whether there is neither a snapshot nor a record of a node."""
     end: Place
-    """Up to where they were read."""
+    """The last record that `find_header` has read."""
 
 
 def name_in(format: str) -> str:
-    """Return what all versions of a snapshot format have in common."""
+    """Return the name in a snapshot format, without its version."""
     return format.partition("/")[0]
 
 
 def place_of(store: LogStore) -> str:
-    """Return the place that a store was configured for; empty if it names none."""
+    """Return a store's `place`, a setting such as `search_path=staging`; empty without one."""
     placed = offered(store, SupportsPlace)
     return placed.place if placed else ""
 
@@ -78,7 +81,10 @@ def place_of(store: LogStore) -> str:
 async def find_header(
     read: Callable[[Place], Awaitable[Sequence[Record]]], start: int | None, tail: int
 ) -> Found:
-    """Read up to the first header, or else to `tail`; `start` is None without a snapshot."""
+    """Read the records after the position `start`, up to the first header or else to `tail`.
+
+    `start` is the position of the newest published snapshot, or None without a snapshot.
+    """
     place, format, is_empty = Place(start or 0), "", start is None
     while place.position < tail:
         for record in await read(place):
@@ -107,7 +113,9 @@ def refuse_empty(found: Found, store: LogStore) -> None:
 
 
 def check_name(header: Header, machine: MachineDescription, store: LogStore, format: str) -> None:
-    """Refuse another application, given the format of the newest snapshot, if any.
+    """Refuse a log whose header names another application than this node's machine.
+
+    `format` is the format of the newest published snapshot, or empty without one.
 
     Raises:
         ConfigError: the log holds the data of another application.
@@ -138,7 +146,8 @@ def check_name(header: Header, machine: MachineDescription, store: LogStore, for
 def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> None:
     """Refuse a process that names another place than the log was created for.
 
-    If only one of the two names a place, the other may mean the same by default: that is a warning.
+    A place is a store's setting such as `search_path=staging`. If only the process or only the
+    header names a place, the other may mean the same place by default, so this only warns.
 
     Raises:
         ConfigError: the places differ.

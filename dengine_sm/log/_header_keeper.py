@@ -20,7 +20,10 @@ from dengine_sm.log.store import Place, Record
 
 
 class HeaderKeeper:
-    """Begins a log, as a node or as a seed, and repeats its header after each snapshot."""
+    """Writes and checks the header of a shared log, and repeats it after each snapshot.
+
+    It also fills a new log with its first snapshot, for `move` and `cluster seed`.
+    """
 
     def __init__(self, client: StoreClient, appender: Appender, follower: Follower) -> None:
         self._client, self._appender, self._follower = client, appender, follower
@@ -71,7 +74,8 @@ class HeaderKeeper:
         name = _header.name_in(metadata.format) or _header.UNNAMED
         header = Header(name, _header.place_of(store), Origin.SEED)
         if not self._follower.published and await self._is_unused(header):
-            # A node appends its header and then reads the manifest, so one of the two notices.
+            # A starting node appends its header and then reads the manifest. The seed sets the
+            # manifest and then reads the records, so at least one of the two notices the other.
             await manifest.set_filling(True)
             uploaded = await manifest.upload(metadata, directory, start)
             if await self._is_unused(header):
@@ -84,7 +88,7 @@ class HeaderKeeper:
         )
 
     async def _is_unused(self, own: Header) -> bool:
-        """Tell whether the store has only barriers, and the header of an interrupted seed."""
+        """Tell whether the store has no records but barriers and an interrupted seed's header."""
         store, call = self._client.store, self._client.call
         tail, place = await call("find its end", partial(store.tail, Place())), Place()
         with suppress(PurgedError):

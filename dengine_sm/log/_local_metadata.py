@@ -37,12 +37,15 @@ def unknown_format(what: str, observed: object, expected: str) -> CommitLogError
 
 
 def readable(node: str) -> str:
-    """Return a node's name without that of its cache directory, which 0.4.0 has put there."""
+    """Return a node's name without its cache directory's name, which release 0.4.0 included."""
     return re.sub(r"/cache-[0-9a-f]{20}-(visitor-)?", lambda m: "/script-" if m[1] else "/", node)
 
 
 class LocalMetadata:
-    """The node's name, the log's identity, and how far the node has read; only `open` writes."""
+    """The files that keep a node's name, its log's identity, and how far the node has read.
+
+    Nothing is written before `open`.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -61,7 +64,7 @@ class LocalMetadata:
         self._synced = self.place
 
     def open(self, identity: str) -> None:
-        """Give the node a name that lasts as long as its directory, and note its log."""
+        """Store the log's identity, and give the node a name if its directory has none yet."""
         directory, path = self._directory, self._directory / "NODE"
         if not path.exists():
             make_directory(directory)
@@ -75,7 +78,7 @@ class LocalMetadata:
             write_file(directory / "STREAM", encode([identity, 0]))
 
     def advance(self, place: Place) -> None:
-        """Note a place, if it is the furthest."""
+        """Store that a record was read, unless a later record has been read before."""
         if place > self.place:
             self.place = place
             with suppress(OSError):  # a full disk must not keep the node from reading
@@ -86,17 +89,17 @@ class LocalMetadata:
 
     @property
     def is_synced(self) -> bool:
-        """Whether the place would outlast a power failure."""
+        """Whether the position of the furthest record read would outlast a power failure."""
         return self._synced == self.place
 
     def sync(self) -> None:
-        """Make the place durable; blocks."""
+        """Make the position of the furthest record read durable; this blocks."""
         self._synced = self.place
         with suppress(OSError):
             sync_data(self._fd)
 
     def close(self) -> None:
-        """Sync and close; blocks."""
+        """Sync and close the file PLACE; this blocks."""
         if self._fd >= 0:
             self.sync()
             fd, self._fd = self._fd, -1

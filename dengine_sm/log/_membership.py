@@ -22,13 +22,15 @@ from dengine_sm.log.store import Member
 
 _BEAT_S = 1.0
 _ROLL_CALL_S = 4.0
-"""Longer than a node that is gone still counts as a member."""
+"""How long a roll call waits for answers. This is longer than a dead node still counts as a member
+of the log.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 
 
 class Membership:
-    """Announces this node every second, and answers what other nodes wait for."""
+    """Announces this node every second, and appends the answers that other nodes wait for."""
 
     def __init__(
         self, client: StoreClient, appender: Appender, follower: Follower, keeper: HeaderKeeper
@@ -38,11 +40,13 @@ class Membership:
         self._address, self._announce_now = "", asyncio.Event()
         self._duty: Duty | None = None
         self._duty_at = 0
-        """The position of its latest record; 0 until that is stored."""
+        """The position of this node's latest duty record; 0 until that record is stored."""
         self._difference = ""
         self._calling: asyncio.Task[None] | None = None
         self._asked_at = 0
-        """The position of the latest question of `call_roll`; 0 before the first."""
+        """The position of the question with which `call_roll` began its latest roll call; 0 before
+        the first.
+        """
 
     async def join(self) -> asyncio.Task[None]:
         """Announce this node, and return the task that goes on doing so."""
@@ -57,18 +61,18 @@ class Membership:
             await cancel_all([self._calling])
 
     def set_address(self, address: str) -> None:
-        """Announce soon where clients reach this node."""
+        """Set the address at which clients reach this node, and have the heartbeat announce it."""
         self._address = address
         if self._client.is_open:
             self._announce_now.set()
 
     async def tell_duty(self, duty: Duty) -> None:
-        """Say what this node is doing from now on; after a failure, the heartbeat repeats it."""
+        """Append a duty record for this node; after a failure, the heartbeat repeats it."""
         self._duty, self._duty_at = duty, 0
         await self._store_duty(duty, self._follower.tell)
 
     def show_difference(self, difference: str) -> None:
-        """Add a difference of answers to this host's duty, where `status` of a URL finds it."""
+        """Add a difference of answers to this host's duty record, for `dengine-sm status`."""
         self._difference, self._duty_at = difference, 0
         self.repeat_duty()
 
@@ -79,12 +83,19 @@ class Membership:
             self._duty_at = stored_at
 
     def repeat_duty(self) -> None:
-        """After a mark, repeat the duty at once: a script may begin there, and soon stop again."""
+        """Wake the heartbeat, so that it repeats this host's duty record after a snapshot mark.
+
+        A script that starts from that snapshot reads no earlier record, and may soon stop again.
+        """
         if self._duty is not None:
             self._announce_now.set()
 
     async def _beat(self) -> None:
-        """Announce this node, sync its place, and give up batches that do not come back."""
+        """Run the heartbeat: announce this node every second, and append the records that are due.
+
+        Each round also syncs how far the node has read, and fails the batches that were stored but
+        have not been read back in time.
+        """
         client, store = self._client, self._appender.store
         node = client.metadata.node
         while client.is_open:  # a store may swallow the cancellation of this task
@@ -97,10 +108,13 @@ class Membership:
                     if self._is_asked(node):
                         await store("state", pack_roll_call(node, is_question=False))
                     if skipped := self._awaited_in_vain(node):
-                        if self._keeper.header:  # the uploader may be of 0.4.0
+                        # An uploader of release 0.4.0 does not repeat the header after its
+                        # snapshot.
+                        if self._keeper.header:
                             await store("state", pack_header(self._keeper.header))
                         await store("state", pack_skipped(node, skipped))
-                    # A node that begins at a snapshot reads no record before its mark.
+                    # The duty record is repeated after each snapshot mark, because a node that
+                    # begins at a snapshot reads no earlier record.
                     if self._duty and self._duty_at <= self._follower.decoder.newest_mark_at:
                         await self._store_duty(self._duty, partial(store, "state"))
                 client.outage.succeeded("announce")
@@ -120,7 +134,10 @@ class Membership:
         return bool(answered := self._follower.decoder.roll_call) and node not in answered
 
     def _awaited_in_vain(self, node: str) -> list[int]:
-        """Return the marks that this node has skipped, where another may wait for its checksum."""
+        """Return the indexes of the snapshot marks that this node has to report as skipped.
+
+        At these snapshot marks, another node may be waiting for this node's checksum or snapshot.
+        """
         return [
             index
             for index, mark in self._follower.decoder.marks.items()
@@ -134,20 +151,23 @@ class Membership:
         return await self._follower.tell(question, outlasts_apply=False)
 
     async def _repeat_after_mark(self, asked_at: int) -> int:
-        """Ask again if a mark has followed the latest question; return where that is now.
+        """Repeat a roll call's question if a snapshot mark has followed it; return its position.
 
-        A node that begins at the mark's snapshot reads no earlier record. It may have the name of
-        the node that was asked, if it has replaced that one in its directory.
+        A node that begins at that snapshot reads no earlier record, and would never answer. Yet it
+        may be awaited, because it has the name of the node that it has replaced in its directory.
         """
         is_hidden = asked_at <= self._follower.decoder.newest_mark_at
         return await self._ask_all() if is_hidden else asked_at
 
     def _heard_since(self, asked_at: int) -> set[str]:
-        """Return the nodes that have answered a question, or any later one of any node."""
+        """Return the nodes that have written to any roll call at or after a position."""
         return {node for node, at in self._follower.decoder.heard_at.items() if at >= asked_at}
 
     async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
-        """Tell whether one of some members answers in time; they may have been killed."""
+        """Tell whether any of the named nodes answers a roll call within `limit_s`.
+
+        The list of members alone cannot tell, because it keeps a killed node for some seconds.
+        """
         latest_at = asked_at = await self._ask_all()
         deadline_s = time.monotonic() + limit_s
         wait = WaitLog(logger, "answer through the log")

@@ -10,32 +10,41 @@ from pathlib import Path
 
 _OUTAGE_S = 3.0
 _ABSENT_S = 4.0
-"""A node that has had no answer for so long, as when it was paused, may have missed an outage."""
+"""A node that has had no answer from the store for longer than this, as when its process was
+paused, may have missed an outage.
+"""
 _NOTE = "outage.tmp"
-"""With this suffix, the file does not count as data."""
+"""The name of the file that tells other processes why the log is out of reach. With this suffix,
+the file does not count as data.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 
 
 class Outage:
-    """Tells whether reading or announcing has failed for some seconds.
+    """Tells whether a node's reads of a shared log, or its heartbeats, have failed for seconds.
 
     Args:
-        data_dir: of the node, whose other processes read the latest cause there.
+        data_dir: the node's data directory, where other processes read the latest cause.
         failed_s: when the store was last out of reach.
     """
 
     def __init__(self, data_dir: Path | None = None, failed_s: float = -math.inf) -> None:
         self.failed_s, self._answered_s = failed_s, math.inf
         self.cause = ""
-        """Of the latest failure, also the first; empty while the store is reached."""
+        """The cause of the latest failure, set from the first failure on; empty while the store
+        answers.
+        """
         self._data_dir = data_dir
         self.reason = ""
-        """Empty while the store is reached."""
+        """Why the node counts as cut off; empty until the failures have lasted for `_OUTAGE_S`."""
         self._since_s: dict[str, float] = {}
 
     def failed(self, activity: str, began_s: float, cause: str) -> None:
-        """Note a failure; one alone may come from a process that was paused."""
+        """Note that an activity has failed; the node is cut off once failures last for seconds.
+
+        A single failure never counts, because it may come from a process that was paused.
+        """
         self.note(cause)
         since_s = self._since_s.get(activity)
         if since_s is None:
@@ -46,7 +55,7 @@ class Outage:
             self.reason = cause
 
     def succeeded(self, activity: str) -> None:
-        """Note a success."""
+        """Note that an activity has succeeded; the outage ends once no activity fails any more."""
         is_back, self._answered_s = self._is_out_of_touch(), time.monotonic()
         if is_back:
             self.failed_s = self._answered_s
@@ -64,9 +73,9 @@ class Outage:
         return 0.0 if self._is_out_of_touch() else time.monotonic() - self.failed_s
 
     def note(self, cause: str) -> None:
-        """Keep why the store is out of reach; an empty cause says that it answers."""
+        """Record why the store is out of reach, also in a file; an empty cause clears that."""
         if cause != self.cause and self._data_dir is not None:
-            with suppress(OSError):  # it only improves messages
+            with suppress(OSError):  # the file only improves error messages
                 if cause:
                     (self._data_dir / _NOTE).write_text(cause, "utf-8", "replace")
                 else:

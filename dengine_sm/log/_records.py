@@ -1,11 +1,12 @@
-"""From the records of a store to log entries: counts them, the same on every node.
+"""Turns the records of a store into numbered log entries, in the same way on every node.
 
     log       "DSM2", CRC-32, CBOR [key, time, elapsed, [command, ...]]
               "DSM3", the same with a fifth item: the positions of the commands that are envelopes
-              "DSM5", as "DSM3", if it begins with a version entry; it is also a mark, before that
-    mark      all nodes take a snapshot here; nothing, or the position that its node had read,
-              in 8 bytes; in 9 if the other nodes may skip it
-    state     CBOR [node, index, checksum]: a node has taken it
+              "DSM5", as "DSM3", if it begins with a version entry; it also counts as a
+              snapshot mark before that entry
+    mark      a snapshot mark, where all nodes take a snapshot. It is empty, or has the position
+              that its node had read, in 8 bytes; in 9 if the other nodes may skip the snapshot
+    state     CBOR [node, index, checksum]: a node has taken the snapshot at that index
               CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
               CBOR [node, "retention", [when it was set, age, bytes]]: for all nodes of a URL
               CBOR [node, "format", format]: of the snapshots, in a log that has published none
@@ -13,17 +14,18 @@
               CBOR [node, "awaits" or "offers", index]: the state before a version entry
               CBOR ["", "header", [name, place, origin]]: see `_header.py`
               CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
-              CBOR [node, "extra", null]: the next mark is for a stop or a change of version
+              CBOR [node, "extra", null]: the next mark is for a stop, an upgrade or a slow replay
               CBOR [node, "duty", [format, activity]]: what a custom machine's host is doing
               CBOR [node, "answers/1", [[first, last, checksum, has_values], ...]]: how it answered
-              CBOR [node, "erased", index]: no host may tell its answers up to there
+              CBOR [node, "erased", index]: no host may append checksums of answers up to there
               CBOR [node, "raised", index]: its machine has raised there, and has given no answer
-    barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
+    barrier   a record that the store writes for itself, and that nodes ignore
+    fence     ends the first format of a NATS stream; nodes ignore it too
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
 by counting on from a `Position`.
 
-The rules of these records:
+The rules of these records, in which "mark" stands for a snapshot mark:
 
     DSM3        Written only once a session was used; 0.3.0 refuses it. Before the first session, a
                 node asks with true, and each live node has to answer with false.
@@ -74,38 +76,47 @@ from dengine_sm.log.store import Record
 
 _MAGIC, _ENVELOPES_MAGIC, _VERSION_MAGIC = _MAGICS = b"DSM2", b"DSM3", b"DSM5"
 SEAL = b"DSM0"
-"""Ends a log: nodes, also those of 0.3.0, stop at a record of a version that they do not know."""
+"""The record that ends a log whose data has moved. Nodes, also those of 0.3.0, stop at a record of
+a version that they do not know.
+"""
 _MARK_BYTES = 8
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
 _CLOCKS_DIFFER_MS = 100
-"""Between nodes, before it counts as time that one of them has missed."""
+"""How far the elapsed times of two nodes may differ before the difference counts as time that one
+of them has missed.
+"""
 _STORED_BYTES = 100
-"""About what the servers store with a record beside its data."""
+"""About how many bytes the servers store with each record, beside its data."""
 
 logger = logging.getLogger("dengine_sm.log")
 
 
 @attrs.frozen
 class Position:
-    """What was counted up to and including a record; the same on every node."""
+    """A place in a shared log: a record, and the log index and times that are reached there.
+
+    Every node computes the same values for a record.
+    """
 
     sequence: int = 0
-    """Of the record; 0 before the first."""
+    """The store's number of the record; 0 before the first record."""
     index: int = 0
-    """Of the last entry."""
+    """The log index of the last entry up to and including this record."""
     time_ms: int = 0
     elapsed_ms: int = 0
     lead_ms: int = 0
-    """How far the servers' wall clock is ahead of the latest elapsed time there may be."""
+    """The servers' wall-clock time at this record, minus the highest elapsed time that the record
+    could have. `RecordDecoder._limit` bounds the next record's elapsed time by it.
+    """
 
     def at(self, sequence: int) -> Position:
-        """Return the same counts at another record."""
+        """Return a position with the same log index and times, but at another record."""
         return Position(sequence, self.index, self.time_ms, self.elapsed_ms, self.lead_ms)
 
 
 class Retention(NamedTuple):
-    """The retention that a service has set; of several, the greatest is the newest."""
+    """A retention that a service has stored in the log; a later one compares as greater."""
 
     set_ns: int = 0
     max_age_s: float = 0.0
@@ -117,7 +128,8 @@ class Activity(StrEnum):
 
     SERVES = auto()
     SAVES = auto()
-    """It takes a snapshot, or waits for the hosts that have said so earlier."""
+    """The host takes a snapshot, or waits for its turn after the hosts that have said so earlier.
+    """
     STOPS = auto()
 
 
@@ -132,16 +144,18 @@ class Duty(NamedTuple):
 
 
 class Origin(StrEnum):
-    """What has begun a log."""
+    """What has created a shared log: a node, a seed, or an earlier release."""
 
     NODE = auto()
     SEED = auto()
     EARLIER = auto()
-    """A release without headers; the header is that of the first later node to open the log."""
+    """A release without headers has created the log, and the first node of a later release to open
+    it has written the header.
+    """
 
 
 class Header(NamedTuple):
-    """Whose log it is."""
+    """The content of a shared log's header, which says whose data the log holds."""
 
     name: str
     """The application's snapshot format without its version, such as `machine Shop` or `kv`."""
@@ -152,12 +166,12 @@ class Header(NamedTuple):
 def pack_commands(
     number: int, times: tuple[int, int], commands: Sequence[bytes], envelopes: Sequence[int] = ()
 ) -> bytes:
-    """Return the record for commands.
+    """Return the data of the `log` record that stores a batch of commands.
 
     Args:
-        number: by which the sender knows the record again.
-        times: of the entries.
-        commands: all of one batch.
+        number: the key by which the sender recognizes the record when it reads it back.
+        times: the wall-clock and elapsed time of the entries.
+        commands: all commands of one batch.
         envelopes: the positions of the commands that are envelopes.
     """
     fields = [number, *times, commands]
@@ -172,7 +186,7 @@ def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
     """Return number, times and commands of a record; None if it is not from dengine-sm.
 
     Raises:
-        CorruptionError: it arrived damaged.
+        CorruptionError: the record arrived damaged.
     """
     if record.data[:4] not in _MAGICS:
         logger.warning(_FOREIGN, record.position)
@@ -185,24 +199,29 @@ def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
 
 
 def pack_mark(read: int, *, is_optional: bool = False) -> bytes:
-    """Return the record of a mark, given up to where its node has read.
+    """Return the record of a snapshot mark; `read` is the position that its node has read.
 
-    Release 0.5.0 reads the same number from an optional mark, and takes a snapshot there.
+    Other nodes may skip an optional snapshot mark. Release 0.5.0 reads the same number from it as
+    from any other, and takes a snapshot there.
     """
     return read.to_bytes(_MARK_BYTES + is_optional, "big")
 
 
 def pack_state(node: str, index: int, checksum: bytes) -> bytes:
-    """Return the record that tells the checksum of a node's snapshot, or that it has one.
+    """Return the `state` record that says that a node has a snapshot, with its checksum if any.
 
-    A checksum with a format is told under a negative index. Release 0.2.0 has no such mark, and
-    ignores it; it would take the checksum for a sign that its own state has diverged.
+    A checksum that includes a format is stored under a negative index. Release 0.2.0 has no
+    snapshot mark at such an index, and ignores the record; it would otherwise take the checksum for
+    a sign that its own state has diverged.
     """
     return encode([node, ~index if len(checksum) > CHECKSUM_BYTES else index, checksum])
 
 
 def pack_roll_call(node: str, *, is_question: bool) -> bytes:
-    """Return a `state` record that says that a node reads envelopes; 0.3.0 ignores it."""
+    """Return the `state` record of a roll call, which says that a node reads envelopes.
+
+    Release 0.3.0 ignores this record, and so does not answer it.
+    """
     return encode([node, _ENVELOPES_MAGIC.decode(), is_question])
 
 
@@ -242,7 +261,7 @@ def pack_handover(node: str, index: int, *, is_offer: bool) -> bytes:
 
 
 def pack_extra(node: str) -> bytes:
-    """Return a `state` record that says that the next mark is not due to the log's growth."""
+    """Return a `state` record saying that the next snapshot mark is no reason to purge history."""
     return encode([node, "extra", None])
 
 
@@ -288,7 +307,7 @@ def header_in(record: Record) -> Header | None:
 
 
 def pack_skipped(node: str, indexes: Sequence[int]) -> bytes:
-    """Return a `state` record of the marks at which a node takes no snapshot; 0.3.0 ignores it."""
+    """Return a `state` record of the snapshot marks that a node skips; 0.3.0 ignores it."""
     return encode([node, "skipped", indexes])
 
 
@@ -297,31 +316,45 @@ class SnapshotMarkState:
     """What a node knows of one snapshot mark, the record at which all nodes take a snapshot."""
 
     position: Position
-    """Of the newest mark after this entry; reads may lie between marks."""
+    """The position of the newest snapshot mark at this log index. Several can share an index,
+    because records without entries, such as read barriers, may lie between them.
+    """
     bytes_before: int = 0
-    """That were read before it."""
+    """How many bytes of records this node had read before the snapshot mark."""
     answer_bytes_before: int = 0
-    """The part of `bytes_before` that records of answers take."""
+    """How many of the bytes before the snapshot mark belong to records with checksums of answers.
+    """
     uploader: str = ""
-    """The first node to tell its checksum since then."""
+    """The node that uploads the snapshot: the first to append its checksum after the snapshot mark.
+    """
     checksum: bytes | None = None
-    """Of this node's snapshot."""
+    """The checksum of this node's snapshot at the snapshot mark; None until it is known."""
     told: dict[str, bytes] = attrs.field(factory=dict)
-    """Checksums by node: empty, 32 bytes, or for a custom machine these and its format."""
+    """The checksum that each node has appended for its snapshot. A value is empty if it cannot be
+    compared, and otherwise has 32 bytes, followed by the format for a custom machine.
+    """
     is_optional: bool = False
     """Whether only the nodes that have asked for a snapshot take one."""
     is_skipped: bool = False
-    """Whether this node takes no snapshot here."""
+    """Whether this node takes no snapshot at the snapshot mark."""
     is_declined: bool = False
-    """Whether it is a host that has taken none here, and writes no other one either."""
+    """Whether this node has taken no snapshot at the snapshot mark, and is writing no other
+    snapshot either. A node of a new version that waits for a snapshot may then ask again.
+    """
     skipped_by: set[str] = attrs.field(factory=set)
-    """The nodes that have said so; the uploader does not wait for their checksums."""
+    """The nodes that have said that they skip the snapshot mark; the uploader does not wait for
+    their checksums.
+    """
     precedes_version: bool = False
     """Whether a version entry follows, so that new nodes wait for the snapshot of old ones."""
     awaited_by: set[str] = attrs.field(factory=set)
-    """The new nodes that have reached that entry, or have asked for this mark before it."""
+    """The nodes of a new version that wait for a snapshot here. They have reached the version entry
+    after this snapshot mark, or have asked for the snapshot before appending that entry.
+    """
     offered_by: list[str] = attrs.field(factory=list)
-    """Those that would continue from their own state, in the log's order."""
+    """The nodes of a new version that offer to continue from their own state if no old node
+    publishes a snapshot, in the log's order.
+    """
 
 
 Mark = SnapshotMarkState
@@ -332,12 +365,12 @@ class RecordDecoder:
     """Decodes the records after a position into numbered entries and snapshot marks.
 
     Args:
-        start: the position.
-        first_index: of the first entry wanted.
-        term: of all entries.
-        node: name of this node.
-        clock: told the times of entries.
-        sent: batches of this node by number; they are taken out when they are read.
+        start: the position after which the records begin.
+        first_index: the log index of the first entry to return.
+        term: the term of all entries.
+        node: the name of this node.
+        clock: is told the times of the entries that are read.
+        sent: this node's appended batches by key; each is removed when its record is read.
     """
 
     def __init__(
@@ -350,34 +383,45 @@ class RecordDecoder:
         sent: dict[int, Batch],
     ) -> None:
         self.position = start
-        """Up to where everything was read."""
+        """The position of the last record that was read."""
         self.read_bytes = self._answer_bytes = 0
         self.marks = {start.index: SnapshotMarkState(start)}
-        """The newest ones, by the index of the last entry before them."""
+        """The newest snapshot marks, each by the log index of the last entry before it."""
         self.heard_at: dict[str, int] = {}
         """The position of each node's latest question or answer in a roll call."""
         self.roll_call: set[str] = set()
         """The nodes that have said that they read envelopes, since the latest question."""
         self.retention = Retention()
-        """The newest one that was read."""
+        """The newest retention that was read from the log."""
         self.is_mark_extra = self._is_next_extra = False
-        """Whether the newest mark is that of a stop or of a change of version."""
+        """Whether the newest snapshot mark is for a stop, a change of version or a slow replay, and
+        so is no reason to purge history.
+        """
         self.first_version: str | None = None
-        """What the first `version` record says."""
+        """The version of the log's first entries, from the first `version` record; None without
+        one.
+        """
         self.changes: dict[int, Change] = {}
         """The version entries, by the index of the entry before each."""
         self.format: str | None = None
-        """What the latest `format` record says; a log of 0.4.0 has only these."""
+        """The snapshot format in the latest `format` record; a log of 0.4.0 names its version only
+        there.
+        """
         self.duties: dict[str, Duty] = {}
-        """By node, in the order of their latest changes; some nodes may be gone."""
+        """The latest duty record of each node, in the order in which the duties last changed. Some
+        of these nodes may be gone.
+        """
         self.differences: dict[str, str] = {}
-        """By node, the difference of answers that its latest duty describes, if any."""
+        """For each node, the difference of answers that its latest duty record describes, if any.
+        """
         self.on_answers: Callable[[Told], None] = lambda told: None
-        """Is called with each range of answers that a host has told."""
+        """Is called with each checksum of answers that a host has appended to the log."""
         self.answered_to = self.erased_to = 0
-        """The highest index in the records `answers/1`, and in the records `erased`."""
+        """The highest log index that any host has answered (`answers/1` records), and the highest
+        that a purge has erased (`erased` records).
+        """
         self.raised_at: dict[str, int] = {}
-        """By node, the index in its latest record `raised`."""
+        """For each node, the log index at which its machine has last raised (`raised` records)."""
         self.header_at = 0
         """The position of the latest header that was read."""
         self._first_index = first_index
@@ -387,7 +431,7 @@ class RecordDecoder:
         self._sent = sent
 
     def read(self, records: Sequence[Record]) -> list[Committed | SnapshotMark]:
-        """Return the entries and marks in some records.
+        """Decode the next records, and return the entries and snapshot marks in them.
 
         Raises:
             CorruptionError: a record arrived damaged.
@@ -436,11 +480,12 @@ class RecordDecoder:
         return Committed(EntryBlock(first_index, self._term, [times] * len(new), new), batch)
 
     def _limit(self, stamped_ms: int, stored_ms: int) -> tuple[int, int]:
-        """Return the elapsed time of a record, and the servers' lead over the latest possible.
+        """Return a record's elapsed time, limited so that it cannot jump, and its `lead_ms`.
 
-        The clock of a node that started alone lags the others'. If one of those wrote next,
-        time would jump, and leases would end early. So no more time passes between two records
-        than by the clock of the servers, nor than by those of the nodes: servers' clocks are set.
+        The clock of a node that has started alone lags behind the other nodes' clocks. If one of
+        those nodes wrote next, the time would jump, and leases would end early. So no more time
+        passes between two records than the servers' clock shows. No more passes than the nodes'
+        clocks show either, because someone may set the servers' clock forward.
         """
         last_ms = self.position.elapsed_ms
         stamped_ms = max(stamped_ms, last_ms)
@@ -449,13 +494,16 @@ class RecordDecoder:
         return min(stamped_ms, latest_ms), stored_ms - latest_ms
 
     def _counts(self, mark: Record) -> bool:
-        """Tell whether a mark's node had read the last one: nodes ask at about the same time."""
+        """Tell whether a snapshot mark counts: its writer must have read the previous one.
+
+        Nodes ask for a snapshot at about the same time, and only the first request should count.
+        """
         read = int.from_bytes(mark.data, "big")
         return not mark.data or read >= self.newest_mark_at
 
     @property
     def newest_mark_at(self) -> int:
-        """The position of the newest mark that counts."""
+        """The position of the newest snapshot mark, not counting ignored duplicates."""
         return max(one.position.sequence for one in self.marks.values())
 
     @property
@@ -464,17 +512,20 @@ class RecordDecoder:
         return divergence_in({LogId(self._term, at): one.told for at, one in self.marks.items()})
 
     def difference_among(self, nodes: Iterable[str]) -> str:
-        """Return a difference of answers that one of some nodes has found; else nothing."""
+        """Return a difference of answers that any of `nodes` has found; empty if none has."""
         return next(filter(None, map(self.differences.get, nodes)), "")
 
     def bytes_since(self, index: int) -> int:
-        """Return `stored_since` without the answers, which must not bring a snapshot forward."""
+        """Return about how many bytes were read after the snapshot mark at a log index.
+
+        The checksums of answers are left out, because they must not make a snapshot due sooner.
+        """
         mark = self.marks.get(index)
         answer_bytes = self._answer_bytes - (mark.answer_bytes_before if mark else 0)
         return self.stored_since(index) - answer_bytes
 
     def stored_since(self, index: int) -> int:
-        """Return about how many bytes were read after the mark at an index."""
+        """Return about how many bytes of all records follow the snapshot mark at a log index."""
         mark = self.marks.get(index)
         return self.read_bytes - (mark.bytes_before if mark else 0)
 
@@ -490,7 +541,7 @@ class RecordDecoder:
             del self.marks[min(self.marks)]
         if self.position.index >= self._first_index - 1:
             items.append(SnapshotMark(self.position.index))
-        else:  # the node's state is already past it
+        else:  # the node's state is already past this snapshot mark
             mark.is_skipped = mark.is_declined = True
         return mark
 
@@ -548,7 +599,10 @@ class RecordDecoder:
 
 
 def _refuse_newer(record: Record) -> None:
-    """Stop at another version: nodes that can read it would apply what this one skips."""
+    """Raise `CommitLogError` at the seal of a log, or at a record of an unknown version.
+
+    Skipping that record would be wrong, because nodes that can read it would apply it.
+    """
     magic = record.data[:4]
     if record.data == SEAL:
         text = "'dengine-sm move' has moved its data to a directory"
@@ -561,7 +615,7 @@ def _refuse_newer(record: Record) -> None:
 
 
 def _add(items: list[Committed | SnapshotMark], new: Committed) -> None:
-    """Add entries; join those of other nodes, since large chunks are applied faster."""
+    """Add entries to `items`, and join other nodes' entries, since large chunks apply faster."""
     if items and new.batch is None and isinstance(last := items[-1], Committed):
         block = last.entries
         if last.batch is None and len(block) + len(new.entries) <= MAX_BATCH_COMMANDS:

@@ -1,7 +1,8 @@
 """Detects replicas that have diverged, by comparing the checksums of their snapshots.
 
-At a mark, every node takes a snapshot and appends its checksum to the log, so all nodes see the
-same checksums. A node in the minority stops at once. In a tie, all stop at the next mark.
+At a snapshot mark, every node takes a snapshot and appends its checksum to the log, so all nodes
+see the same checksums. A node in the minority stops at once. In a tie, all nodes stop at the next
+snapshot mark.
 """
 
 from collections import Counter
@@ -15,7 +16,10 @@ CHECKSUM_BYTES = 32
 
 
 def checksum_to_tell(metadata: SnapshotMetadata, reproducible_format: str | None) -> bytes:
-    """Return what is equal for equal states (SNAP-3); nothing if the checksum is not."""
+    """Return the checksum that a node appends for its snapshot, for other nodes to compare.
+
+    It is empty if equal states may give different checksums in this format (SNAP-3).
+    """
     # Nodes of 0.4.0 tell and compare the bare checksums of today's built-in formats.
     if (format := metadata.format) == newest_built_in(format):
         return metadata.checksum
@@ -25,7 +29,10 @@ def checksum_to_tell(metadata: SnapshotMetadata, reproducible_format: str | None
 
 
 def comparable(checksum: bytes, told: Mapping[str, bytes]) -> list[bytes]:
-    """Return the nodes' checksums that are of the same kind; others differ during an upgrade."""
+    """Return the nodes' checksums that can be compared with `checksum`, having the same format.
+
+    During an upgrade, the nodes' formats differ.
+    """
     kind = bool(checksum), checksum[CHECKSUM_BYTES:]
     return [one for one in told.values() if (bool(one), one[CHECKSUM_BYTES:]) == kind]
 
@@ -45,7 +52,10 @@ def divergence_in(checksums: Mapping[LogId, Mapping[str, bytes]]) -> str:
 def require_agreement(
     node: str, checksum: bytes, told: Mapping[str, bytes], log_id: LogId, *, is_last: bool
 ) -> None:
-    """Stop when more nodes hold another state than this node's; at last also when as many."""
+    """Raise `StateDivergenceError` if more nodes share another checksum than this node's.
+
+    With `is_last`, no more checksums will come, and a tie raises too.
+    """
     counts = Counter(comparable(checksum, told))
     own = counts.pop(checksum, 0)
     others = max(counts.values(), default=0)

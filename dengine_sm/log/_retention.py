@@ -1,4 +1,4 @@
-"""How many snapshots are kept, each with the log after it."""
+"""Computes how many snapshots a retention keeps, each with the log after it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dengine_sm.config import HistorySection
 
 LEAST = 2
-"""So that a damaged snapshot loses nothing."""
+"""The least number of snapshots that are kept, so that one damaged snapshot loses nothing."""
 
 
 def covering(*retentions: HistorySection) -> HistorySection:
@@ -23,12 +23,14 @@ def covering(*retentions: HistorySection) -> HistorySection:
 
 
 def kept_count(limits: HistorySection, starts: Iterable[tuple[float, int]]) -> int:
-    """Return how many of the states from which the log goes on are retained.
+    """Return how many starting points of a replay are retained, at least `LEAST`.
+
+    A starting point is a snapshot, or the empty state if the log is still whole.
 
     Args:
-        limits: without any, the least.
-        starts: the age of each in seconds, and the bytes of it and all that is newer; the newest
-            first, and the empty state last.
+        limits: the retention; if it has no limit, the result is `LEAST`.
+        starts: for each starting point, its age in seconds, and its size in bytes together with all
+            newer snapshots and entries. The newest comes first, and the empty state last.
     """
     if not (limits.max_age_s or limits.max_bytes):
         return LEAST
@@ -45,7 +47,10 @@ def kept_count(limits: HistorySection, starts: Iterable[tuple[float, int]]) -> i
 def published_count(
     limits: HistorySection, snapshot_bytes: int, min_log_bytes: int, times_ms: Iterable[int]
 ) -> int:
-    """Count as `kept_count` does for a shared log, which knows only the times of its snapshots."""
+    """Return how many published snapshots of a shared log are retained; see `kept_count`.
+
+    The manifest has only the snapshots' times, so their sizes are estimated.
+    """
     each_bytes = snapshot_bytes + max(snapshot_bytes, min_log_bytes)
     ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
     return kept_count(limits, ((age, each_bytes * n) for n, age in enumerate(ages_s, 1)))

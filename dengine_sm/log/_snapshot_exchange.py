@@ -29,9 +29,13 @@ from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
 
 _DUTIES_S = 3.0
-"""By so long after a mark, each host has repeated its duty. One of 0.5.0 tells none."""
+"""Within this time after a snapshot mark, each host has repeated its duty record. A host of release
+0.5.0 writes none.
+"""
 _SILENCE_S = 10.0
-"""A `save` that holds the GIL stops its host's heartbeat, so a silent host is still waited for."""
+"""How long a host without a heartbeat is still waited for. A `save` that holds the GIL stops the
+heartbeat of a host that is alive.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -46,11 +50,15 @@ class SnapshotExchange:
         self._follower, self._keeper = follower, keeper
 
     async def publish(self, metadata: SnapshotMetadata, directory: Path) -> None:
-        """Tell the checksum; upload the snapshot if this node was first, and another agrees."""
+        """Append a snapshot's checksum to the log, and upload the snapshot if this node was first.
+
+        If other nodes append comparable checksums, one of them has to agree before the upload.
+        """
         client, follower = self._client, self._follower
         own, index = client.metadata.node, metadata.last_included.index
         checksum = checksum_to_tell(metadata, follower.reproducible_format)
-        # An uploader of 0.4.0 repeats no header, but it waits for this node's checksum.
+        # An uploader of 0.4.0 repeats no header, but waits for this node's checksum. So this node
+        # repeats the header before it appends the checksum.
         if reached := follower.decoder.marks.get(index):
             await self._keeper.repeat(reached.position, metadata.format)
         await follower.tell(pack_state(own, index, checksum), outlasts_apply=False)
@@ -58,14 +66,16 @@ class SnapshotExchange:
         # Before a version entry each node uploads: all are about to stop, and some get killed.
         if mark is None or not (mark.uploader == own or mark.precedes_version):
             return
-        for _ in range(math.ceil(client.timeout_s)):  # a node that is gone counts for seconds
+        # The wait is repeated, because a dead node counts as a member for some seconds.
+        for _ in range(math.ceil(client.timeout_s)):
             if not checksum:
                 break  # there is nothing to compare
             if len(mark.told) > 1 or index not in follower.decoder.marks:
-                break  # nothing more is noted of a mark that newer ones have displaced
+                break  # a second checksum is in, or the decoder has dropped this snapshot mark
             live = {one.name for one in await client.members()}
             awaited = live - {own, *self._awaiting_handover()}
-            if mark.is_optional:  # hosts that tell a duty skip it, or have stopped
+            # Hosts that write duty records skip an optional snapshot mark, or have stopped.
+            if mark.is_optional:
                 awaited -= follower.decoder.duties.keys()
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):
@@ -73,13 +83,15 @@ class SnapshotExchange:
                 break
         if len(others := comparable(checksum, mark.told)) == 1 or others.count(checksum) > 1:
             await self._keeper.repeat(position := mark.position, metadata.format)
-            # The log is purged for what is uploaded, and the files may have changed since their
-            # trial. On tmpfs, a write to a mapped file does not even change their times.
+            # The upload verifies the checksum again, because the log is purged for this snapshot,
+            # and its files may have changed since the trial install. On tmpfs, a write to a mapped
+            # file does not even change the file's times.
             upload = partial(
                 client.manifest.upload, metadata, directory, position, metadata.checksum
             )
             uploaded = await client.with_room(upload, is_upload=True)
-            # A node that begins at this snapshot reads no earlier record.
+            # The retention is repeated, because a node that begins at this snapshot reads no
+            # earlier record.
             if (retention := follower.decoder.retention).set_ns:
                 await self._appender.store("state", pack_retention(own, retention))
             await client.with_room(partial(client.manifest.commit, uploaded), is_upload=True)
@@ -108,15 +120,17 @@ class SnapshotExchange:
             return newest.metadata
 
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
-        """Return when a published snapshot reaches a version entry, or this node has to take it.
+        """Wait for the snapshot before a version entry, or until this node has to take it.
 
-        Of the new nodes, only the first live one that has offered its state continues. One that has
-        replayed old commands offers its state only when no live node has a better one.
+        If no old node publishes that snapshot, only the first live node of the new version that has
+        offered its own state continues. A node that has replayed old commands offers its state only
+        when every other live node is waiting too, so that none has a better state.
         """
         client, own = self._client, self._client.metadata.node
         wait = WaitLog(logger, "publish the last state of the previous version")
         while mark := self._follower.decoder.marks.get(index):
-            # The members come first: an old node publishes before it leaves.
+            # The members are read before the manifest. An old node publishes before it leaves, so
+            # the manifest has the snapshot of every node that is no member any more.
             others = {one.name for one in await client.members()} - {own}
             published = await client.manifest.published()
             if published and published[0].metadata.last_included.index >= index:
@@ -131,11 +145,16 @@ class SnapshotExchange:
                 await self._follower.tell(pack_handover(own, index, is_offer=is_offer))
 
     async def ask_hosts(self, after: int) -> None:
-        """Have the other hosts publish a snapshot after an index; return also if none can."""
+        """Ask the other hosts to publish a snapshot after the log index `after`, and wait for it.
+
+        This also returns if no host can publish one.
+        """
         decoder, store = self._follower.decoder, self._appender.store
-        for is_retry in False, True:  # they decline a mark that comes during another snapshot
+        # The request is repeated once, because hosts decline it while they write another snapshot.
+        for is_retry in False, True:
             mark, read = decoder.marks[max(decoder.marks)], decoder.position.sequence
-            # Nodes that start together share a mark: a second one would unseat its uploader.
+            # Nodes that start together share one snapshot mark, because a second one at the same
+            # index would reset the choice of the uploader.
             is_asked = (
                 mark.position.index > after and decoder.is_mark_extra and not mark.is_optional
             )
@@ -147,10 +166,11 @@ class SnapshotExchange:
                 return
 
     async def _wait_for_hosts(self, after: int) -> bool:
-        """Wait for a snapshot after an index, while the newest mark may bring one.
+        """Wait for a snapshot after an index, while the newest snapshot mark may still bring one.
 
         Returns:
-            Whether hosts have declined it, or its uploader is gone, so that another mark may help.
+            Whether another snapshot mark may help, because hosts have declined this one or its
+            uploader is gone.
         """
         client, own, decoder = self._client, self._client.metadata.node, self._follower.decoder
         mark, began_s = decoder.marks[max(decoder.marks)], time.monotonic()
@@ -159,7 +179,8 @@ class SnapshotExchange:
         seen_s: dict[str, float] = {}
         wait = WaitLog(logger, "publish a snapshot, whose load it tries before the upgrade")
         while True:
-            # The members come first: a host publishes before it leaves or declines.
+            # The members and their refusals are read before the manifest. A host publishes before
+            # it leaves or declines, so its snapshot cannot be missed.
             members, now_s = await client.members(), time.monotonic()
             seen_s |= {one.name: now_s for one in members if one.name != own}
             serving = {
@@ -168,7 +189,8 @@ class SnapshotExchange:
             hosts = {one for one in seen_s if now_s <= seen_s[one] + _SILENCE_S * (one in serving)}
             hosts = hosts & {mark.uploader} if mark.uploader else hosts
             hosts -= mark.skipped_by
-            if now_s > began_s + _DUTIES_S:  # clients and other new nodes take none
+            # By now all hosts are known; clients and other new nodes take no snapshot.
+            if now_s > began_s + _DUTIES_S:
                 hosts = (hosts & {*decoder.duties, *mark.told}) - self._awaiting_handover()
             published = await client.manifest.published()
             if published and published[0].metadata.last_included.index > after:
@@ -179,11 +201,11 @@ class SnapshotExchange:
             await asyncio.sleep(PAUSE_S)
 
     def _awaiting_handover(self) -> set[str]:
-        """Return the nodes that take no snapshot until one is published."""
+        """Return the nodes of a new version that wait for a published snapshot, and take none."""
         marks, published = self._follower.decoder.marks, self._follower.starts()[0].index
         return {name for at, mark in marks.items() if at > published for name in mark.awaited_by}
 
 
 def _is_answered(mark: SnapshotMarkState, awaited: set[str]) -> bool:
-    """Tell whether a second node has told its checksum, or none of some nodes will."""
+    """Tell whether a second node has appended its checksum, or all `awaited` nodes have skipped."""
     return len(mark.told) > 1 or awaited <= mark.skipped_by

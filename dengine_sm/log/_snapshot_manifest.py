@@ -1,8 +1,9 @@
-"""Snapshots that nodes publish to each other: blobs of a store, and its manifest.
+"""Stores the snapshots that nodes publish to each other as blobs, and lists them in a manifest.
 
-The manifest names the retained snapshots, the newest first, and one only when all of it is stored.
-Until a seed publishes the first one, the manifest says that the log is being filled. After a full
-store was freed, its oldest items may name deleted snapshots until the store takes writes again.
+The manifest names the retained snapshots, the newest first. It names a snapshot only when all of
+that snapshot is stored. Until a seed publishes the first snapshot, the manifest says that the log
+is being filled. After history was deleted from a full store, the manifest's oldest items may name
+deleted snapshots until the store takes writes again.
 
 The manifest is a CBOR array, with this item for each snapshot:
 
@@ -41,27 +42,36 @@ _CHUNK_BYTES = 512 << 10
 _WITH_SESSIONS = "snapshots with sessions/1"
 """Begins a manifest that 0.3.0 has to refuse, because it would drop a snapshot's session table."""
 _FILLING = encode(["being filled by 'dengine-sm move' or 'cluster seed'/1"])
-"""Earlier releases refuse this manifest too, and quote it as an unknown format."""
+"""The manifest of a log that `move` or `cluster seed` is filling. Earlier releases refuse it too,
+and quote it as an unknown format.
+"""
 _MOST_KEPT = 200
-"""So that the manifest fits into the smallest record."""
+"""The most snapshots that the manifest lists, so that it fits into the smallest record of any
+store.
+"""
 
 
 @attrs.frozen
 class Published:
-    """A snapshot in the store."""
+    """A snapshot that is published in a shared log's store, as the manifest lists it."""
 
     metadata: SnapshotMetadata
     position: Position
-    """Where reading the log resumes after it."""
+    """The position after which a node that installs this snapshot reads the log."""
     origin: LogId
-    """Where the first snapshot ended; that of a seeded log has the term of another one."""
+    """The id of the last entry in the log's first published snapshot. In a seeded log, this id has
+    the term of the log that the seed came from.
+    """
     blob: Any
-    """The store's reference to its files, as a tar archive."""
+    """The store's reference to the blob that holds the snapshot's files as a tar archive."""
     has_sessions: bool = False
 
 
 class SnapshotManifest:
-    """The published snapshots of one log; `count_retained` gets their times."""
+    """Uploads, lists, downloads and deletes the published snapshots of one shared log.
+
+    `count_retained` is given the snapshots' times, the newest first, and returns how many to keep.
+    """
 
     def __init__(
         self,
@@ -72,7 +82,10 @@ class SnapshotManifest:
         self._store, self._call, self._count_retained = store, retry.call, count_retained
 
     def retained(self, published: list[Published]) -> int:
-        """Return how many are kept; one more than there are if the log before them is, too."""
+        """Return how many of the published snapshots are retained.
+
+        The result exceeds their number if the log before the oldest snapshot is retained too.
+        """
         return min(self._count_retained([one.position.time_ms for one in published]), _MOST_KEPT)
 
     async def cut(self) -> list[Published]:
@@ -86,12 +99,12 @@ class SnapshotManifest:
         return published
 
     async def delete_before(self, oldest: Published) -> None:
-        """Delete the records and snapshots before one, also in a store that takes no write."""
+        """Delete the records and snapshots before `oldest`, even if the store refuses writes."""
         with suppress(StoreFullError):
             await self._end_at(oldest)
         await self._call("purge the log", partial(self._store.trim, oldest.position.sequence))
         await self._trim_blobs(oldest)
-        with suppress(StoreFullError):  # then `forget_deleted` does it
+        with suppress(StoreFullError):  # `forget_deleted` then shortens the manifest later
             await self._end_at(oldest)
 
     async def forget_deleted(self) -> list[Published]:
@@ -133,7 +146,7 @@ class SnapshotManifest:
         await self._call("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))
 
     async def published(self, *, may_be_filling: bool = False) -> list[Published]:
-        """Return what is published, the newest first; refuse a log that is being filled."""
+        """Return the published snapshots, the newest first; refuse a log that is being filled."""
         data, _ = await self._read_register()
         if data == _FILLING and not may_be_filling:
             raise CommitLogError(
@@ -188,13 +201,16 @@ class SnapshotManifest:
         return Published(metadata, position, metadata.last_included, blob, has_sessions)
 
     async def commit(self, new: Published, *, only_as_first: bool = False) -> bool:
-        """Make an uploaded snapshot the newest, unless another is at least as new; tell which."""
+        """Add an uploaded snapshot to the manifest, unless that lists one which is at least as new.
+
+        Return whether the uploaded snapshot is now the newest in the manifest.
+        """
         while True:
             published, version = await self._read()
             if published and (
                 only_as_first or published[0].position.sequence >= new.position.sequence
             ):
-                break  # it is there now, or another node was faster with a newer one
+                break  # this snapshot is listed now, or another node has published a newer one
             if published:
                 new = attrs.evolve(new, origin=published[0].origin)
             kept = [new, *published][: self.retained([new, *published])]
@@ -207,8 +223,8 @@ class SnapshotManifest:
         """Download a snapshot into an empty directory.
 
         Raises:
-            SnapshotError: its files are not readable.
-            PurgedError: it was replaced by newer ones.
+            SnapshotError: the snapshot's files are not readable.
+            PurgedError: the snapshot was deleted in favour of newer ones.
             CommitLogError: the servers did not answer.
         """
 

@@ -1,9 +1,9 @@
-"""Warns before a store is full, and then deletes the history that the user has given up.
+"""Warns before a store is full, and deletes the history that is not retained to make room.
 
-History is usually deleted after a new snapshot. A full store has no room for one, and may not even
-take a lower retention or a shorter manifest. So this deletes first, and needs no write. It keeps
-the retained history, the two newest published snapshots, and the log after the older one;
-`StoreFullError.is_of_records` is the one exception.
+History is usually deleted after a new snapshot. A full store has no room for a snapshot, and may
+not even take a lower retention or a shorter manifest. So this module deletes first, and needs no
+write. It keeps the retained history, the two newest published snapshots, and the log after the
+older one; `StoreFullError.is_of_records` describes the one exception.
 """
 
 from __future__ import annotations
@@ -30,11 +30,15 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import LogStore, Place, Space, StoreFullError, SupportsSpace
 
 _WARNING_RATIO = 0.7
-"""Without a retention, the records take up to two thirds of `max_bytes`."""
+"""The share of its limit at which a store counts as nearly full. It is above the two thirds of
+`max_bytes` that the records may take without a retention.
+"""
 _POLL_S = 1.0
 _MEASURE_S = 30.0
 _STEP_RATIO = 0.02
-"""It measures sooner when records have taken this part of the limit."""
+"""The store is measured again before `_MEASURE_S` has passed when new records have taken this share
+of its limit.
+"""
 _ANSWER_S = 5.0
 _REPEAT_S = 3600.0
 _EMPTY_READS = 3
@@ -43,46 +47,57 @@ logger = logging.getLogger("dengine_sm.log")
 
 
 class Wanted(NamedTuple):
-    """What a node wants to keep."""
+    """The history that a node wants a full store to keep, and the sizes for estimating it."""
 
     limits: HistorySection
     snapshot_bytes: int = 0
-    """The size of its newest snapshot; 0 if it has none."""
+    """The size of the node's newest snapshot; 0 if the node has no snapshot."""
     min_log_bytes: int = 0
     is_purge: bool = False
 
 
 class StoreSpace:
-    """The space of one node's store."""
+    """Watches how full a shared log's store is, and deletes history to make room."""
 
     def __init__(self, client: StoreClient, follower: Follower) -> None:
         self._client, self._follower = client, follower
         self.wanted: Callable[[HistorySection], Wanted] = Wanted
-        """Is given the retention that the log stores; the node sets it."""
+        """Returns what the node wants to keep, given the retention that the log stores; the node
+        sets it.
+        """
         self.begin(lambda format: False)
 
     def begin(self, is_own: Callable[[str], bool]) -> None:
-        """Start anew; `is_own` tells whether a snapshot format is that of this application."""
+        """Reset this object when the log is opened.
+
+        `is_own` tells whether a snapshot format belongs to this node's application.
+        """
         self._is_own, self._freeing = is_own, asyncio.Lock()
         self.is_opening = True
-        """Until the log is open, nothing follows it, and its header may be unchecked."""
+        """Whether the log is still being opened. Until it is open, no follower reads it, and its
+        header may not have been checked.
+        """
         self._freed_to = 0
         self._fetched_size: tuple[Published, int] | None = None
         self._is_refused = False
         self._may_list_deleted = True
-        """Whether a full store may have kept any node from shortening the manifest."""
+        """Whether the manifest may still list deleted snapshots, because a full store has refused
+        the write that would have removed them.
+        """
         self._warned_s = -math.inf
         self.measured: Space | None = None
         self._stuck_at: list[Published] | None = None
-        """The newest snapshot, if any, when a record was refused for want of another one."""
+        """Set when the full store has refused a record and only a new snapshot could make room. It
+        then lists the newest published snapshot of that moment, or is empty without one.
+        """
 
     @property
     def needs_snapshot(self) -> bool:
-        """Whether the records are full, and another snapshot would let some of them go."""
+        """Whether the store refuses records, and a new snapshot would let it delete some."""
         return self._stuck_at == self._follower.published[:1]
 
     def stored_since(self, index: int) -> int:
-        """Return the size of all records after the snapshot at a log index, with the answers."""
+        """Return the size of all records after the snapshot at an index, including checksums."""
         return self._follower.decoder.stored_since(index)
 
     @property
@@ -91,7 +106,7 @@ class StoreSpace:
         return _ratio(self.measured)
 
     async def watch(self) -> None:
-        """Measure the store now and then; when it is nearly full, free it or else warn."""
+        """Measure the store periodically; if it is nearly full, delete history or else warn."""
         follower, measured_s, seen = self._follower, -math.inf, None
         task = asyncio.current_task()
         while task and not task.cancelling():  # a store may swallow the cancellation
@@ -116,13 +131,13 @@ class StoreSpace:
         self._may_list_deleted = self.used_ratio >= 1
 
     async def free(self, refusal: StoreFullError | None = None, is_upload: bool = False) -> bool:
-        """Delete what may go; tell whether that may have made room."""
+        """Delete the history that may be deleted; tell whether that may have made room."""
         is_for_record = refusal is not None and refusal.is_of_records and not is_upload
         self._is_refused |= refusal is not None
         freed_to = self._freed_to
         async with self._freeing:
             if self._freed_to == freed_to:  # else another call has just made room
-                with suppress(PurgedError):  # another node has
+                with suppress(PurgedError):  # another node has just deleted those records
                     await self._free(refusal if is_for_record else None)
         return self._freed_to > freed_to
 
@@ -157,12 +172,15 @@ class StoreSpace:
         self._freed_to = kept[-1].position.sequence
 
     async def _drop_oldest(self, published: list[Published], *, is_retained: bool) -> None:
-        """Delete the records up to the next snapshot, even if that is the newest."""
+        """Delete the oldest records, up to the next published snapshot, even if they are retained.
+
+        That snapshot may be the newest one.
+        """
         kept = [one for one in published if one.position.sequence > self._freed_to]
         oldest = kept[-1]
         if len(kept) >= LEAST:
             await self._keep_only(kept)
-        else:  # the store may have no room for another snapshot's mark
+        else:  # trim anyway, as the store may have no room even for another snapshot mark
             await self._client.trim(oldest)
             self._freed_to = oldest.position.sequence
         # Records precede the oldest listed snapshot only if that is the log's first.
@@ -175,7 +193,7 @@ class StoreSpace:
             )
 
     async def _wanted(self, newest: Published) -> Wanted | None:
-        """Return what to keep; None if this node cannot know, as when it lags."""
+        """Return how much history to keep; None if this node cannot know that, as when it lags."""
         follower = self._follower
         if self.is_opening:
             stored = await self._read_retention(Place(newest.position.sequence))
@@ -191,7 +209,10 @@ class StoreSpace:
         return wanted._replace(snapshot_bytes=self._fetched_size[1])
 
     async def _read_retention(self, place: Place) -> Retention:
-        """Read to the end of the log; if the store is too full to tell that, until it is silent."""
+        """Read the log from `place` to its end, and return the newest retention in it.
+
+        A full store may be unable to tell its end. Reading then stops after several empty reads.
+        """
         client, found, tail, empty_reads = self._client, Retention(), None, 0
         with suppress(StoreFullError):
             tail = await client.retry.call("find the log's end", partial(client.store.tail, place))

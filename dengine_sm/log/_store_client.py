@@ -26,7 +26,7 @@ from dengine_sm.log.store import (
 T = TypeVar("T")
 
 ANSWER_S = 2.0
-"""For announcing and describing, which are not repeated."""
+"""The timeout for calls to the store that are not repeated, such as `announce` and `describe`."""
 REMEDY = (
     "If history takes the space, restart the service with a lower max_bytes in its history "
     "setting (under connect, call serve() first), or erase all history with 'dengine-sm purge'"
@@ -34,10 +34,15 @@ REMEDY = (
 
 
 class StoreClient:
-    """The store, and the state that all parts of a `SharedLog` use; `begin` completes it."""
+    """Calls the store for all parts of a `SharedLog`, and holds the state that they share.
+
+    Most attributes exist only after `begin`.
+    """
 
     make_room: Callable[[StoreFullError, bool], Awaitable[bool]]
-    """`StoreSpace.free`; the log sets it."""
+    """Deletes history when the store is full, and tells whether that may have made room.
+    `SharedLog` sets it to `StoreSpace.free`.
+    """
 
     def __init__(self, directory: Path, timeout_s: float, loss_error: type[DataLossError]) -> None:
         self._directory, self.timeout_s, self._loss_error = directory, timeout_s, loss_error
@@ -47,11 +52,13 @@ class StoreClient:
     async def begin(
         self, store: LogStore, clock: LogClock, count_retained: Callable[[Sequence[int]], int]
     ) -> None:
-        """Start anew, before the store is opened."""
+        """Reset the shared state and read the node's local metadata, before the store is opened."""
         self.store, self.clock, self.retry = store, clock, RetryPolicy(self.timeout_s)
         self.manifest = SnapshotManifest(store, self.retry, count_retained)
         self.progress = asyncio.Event()
-        """Set when records were read or applied, at a loss, and at the close."""
+        """Wakes the callers of `Follower.until`. It is set when records were read or applied, when
+        the store has lost records, and when the log closes.
+        """
         self.has_read = False
         self.loss: DataLossError | None = None
         self.metadata = await in_thread(LocalMetadata, self._directory)
@@ -94,7 +101,10 @@ class StoreClient:
         return self.loss
 
     async def read(self, after: Place) -> Sequence[Record]:
-        """Cancel a read that hangs. The limit doubles, so that a slow link still gets through."""
+        """Read the next records, and raise `StoreUnavailableError` if the read hangs.
+
+        Each such timeout doubles the limit, so that a slow link still gets through.
+        """
         try:
             async with asyncio.timeout(self._read_limit_s):
                 return await self.store.read(after)

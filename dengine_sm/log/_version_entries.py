@@ -1,7 +1,8 @@
 """The entry that changes the version of a custom state machine.
 
-It is a command with a reserved prefix, so every log and backup carries it, also a third party's.
-A client's command may have any bytes: one that begins with the prefix is stored escaped.
+A version entry is a command with a reserved prefix, so every log and backup carries it, also a
+third party's. A client's command may have any bytes, so a command that begins with the prefix is
+stored escaped.
 
     version entry     the prefix of 28 bytes, "version/1", CBOR [old, new]
     strict entry      the same with the CBOR map {old: null, new: "strict/1"}
@@ -28,7 +29,7 @@ _STRICT = "strict/1"
 
 
 class VersionEntry(bytes):
-    """A `Change` on its way to the log; its type tells it from a client's command."""
+    """An encoded `Change` that is being proposed; its type sets it apart from any command."""
 
     __slots__ = ()
 
@@ -41,18 +42,22 @@ class Change(NamedTuple):
     is_strict: bool = False
 
     def pack(self) -> VersionEntry:
-        """Return the entry."""
+        """Return the version entry that records this change in the log."""
         formats = {self.old: None, self.new: _STRICT} if self.is_strict else [self.old, self.new]
         return VersionEntry(_CHANGE + encode(formats))
 
     def leaves(self, current: str) -> bool:
-        """Tell whether it ends a version; nodes that start together each append an entry."""
+        """Tell whether this change takes a log away from the version `current`.
+
+        Nodes that start together each append a version entry. An entry changes nothing if the log
+        already has its version, or if an entry of a later version has overtaken it.
+        """
         is_overtaken = is_older(self.new, current) and self.old != current
         return not (is_overtaken or self.new == current)
 
 
 def escape(commands: list[bytes]) -> list[bytes]:
-    """Return proposed commands as they are stored."""
+    """Return commands in their stored form, escaping those that begin like a version entry."""
     return [
         _ESCAPE + one if type(one) is bytes and one.startswith(_PREFIX) else one for one in commands
     ]
@@ -93,7 +98,7 @@ def split_by_version(stored: EntryBlock) -> list[tuple[EntryBlock, EntryBlock, C
 
 
 def first_change(stored: Iterable[bytes]) -> Change | None:
-    """Return the first version entry, which also names the version of all before it."""
+    """Return the change in the first version entry, whose `old` is the version before it."""
     return next(filter(None, map(change_in, stored)), None)
 
 

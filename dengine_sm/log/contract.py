@@ -1,8 +1,8 @@
 """What a node needs of a commit log. Logs are plugins, like state machines.
 
-A log orders commands and makes them durable. It may be files of this machine (`log/_embedded/`),
-or shared by several nodes, which all follow it. The `Supports...` protocols are optional: a log
-offers one by having its members, and need not inherit from it.
+A log orders commands and makes them durable. It may be files on this host (`log/_embedded/`), or be
+shared by several nodes, which all follow it. The `Supports...` protocols are optional: a log offers
+one by having its members, and need not inherit from it.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ class Batch:
             if not future.done():
                 future.set_result(results[start:stop])
             if stop - start == len(self.commands):
-                return  # the usual range is all there is, and nobody may look at its results
+                # One range usually covers the whole batch. Returning here avoids touching each
+                # result.
+                return
         for caller, result in zip(self.callers, results, strict=True):
             if caller is not None and not caller.done():
                 caller.set_result(result)
@@ -79,7 +81,7 @@ class Batch:
 
 @attrs.frozen(eq=False)
 class Coming:
-    """Entries that are being made durable: time to prepare for them, while nothing may change."""
+    """Entries that are being made durable; the machine may prepare for them, but not change."""
 
     entries: EntryBlock
 

@@ -46,9 +46,11 @@ __all__ = ["SharedLog"]
 T = TypeVar("T")
 
 _OVERHEAD_BYTES = 16 << 10
-"""More than what a record has beside its commands."""
+"""An upper bound on the bytes that a record needs beside its commands."""
 _NO_IDENTITY = "unknown"
-"""No log has this identity, and a store that is given any creates no log (STORE-8)."""
+"""An identity that no log has. `find_identity` passes it, because a store that is given any
+identity creates no log (STORE-8).
+"""
 
 
 class SharedLog:
@@ -70,12 +72,17 @@ class SharedLog:
     def __init__(self, directory: Path, store: LogStore, *, timeout_s: float = 30.0) -> None:
         self.store = store
         self.count_retained: Callable[[Sequence[int]], int] = lambda _: 2
-        """The node sets it: how many snapshots to keep, given their times, the newest first."""
+        """Returns how many snapshots to keep, given their times, the newest first; the node sets
+        it.
+        """
         self.open_failure = ""
-        """What the latest attempt to connect was waiting for when it ended."""
+        """The last reason for which the latest attempt to connect had to wait, for error messages.
+        """
         self._directory = directory
         self._expected = ""
-        """The identity of the log that this node has data of, or else that it has just found."""
+        """The identity that `open` requires of the log. It comes from this node's directory, or
+        else from `find_identity`; if it is empty, any log is accepted.
+        """
         self._machine_description: MachineDescription | None = None
         self._client = client = StoreClient(directory, timeout_s, self._loss_error)
         self._appender = appender = Appender(client)
@@ -106,7 +113,8 @@ class SharedLog:
         self._answer_exchange.begin()
         self._space.begin(self._is_own_format)
         follower.has_caught_up = False
-        # The released subclass `NatsLog` uses these three, and `_directory` and `_expected`.
+        # The released subclass `NatsLog` uses the next three attributes, and also `_directory` and
+        # `_expected`.
         self._clock, self._manifest = clock, client.manifest
         self._metadata = metadata = client.metadata
         self._expected = metadata.identity or self._expected
@@ -124,8 +132,9 @@ class SharedLog:
             else:
                 await self._keeper.enter(self._machine_description)
             await in_thread(metadata.open, client.identity.text)
-            # The newest entry may be old. If this node went on with its time, what has passed
-            # since would be lost, and keys would live longer.
+            # The clock takes over the live nodes' elapsed time, because the newest entry may be
+            # old. If this node went on from that entry's time, the time since then would be lost,
+            # and keys would live longer.
             for member in await client.members():
                 clock.observe(0, member.elapsed_ms if member.name != metadata.node else 0)
             follower.decode_from(follower.starts()[0], 0)
@@ -141,7 +150,7 @@ class SharedLog:
         )
 
     async def _check_embedded(self) -> None:
-        """Refuse the directory of a single node, unless this log was seeded with all of it."""
+        """Refuse a directory with an embedded log, unless this log was seeded with all of it."""
         segments = await in_thread(segment_paths, self._directory)
         if not segments:
             return
@@ -153,8 +162,9 @@ class SharedLog:
         """Return the identity of the log, or nothing if it does not exist; not while it is open.
 
         A store with several endpoints may meet another cluster's log first, and keeps looking only
-        if it knows which log is wanted. So it is asked for the `expected` one, if given.
-        If a log is found, the next `open` of a directory without data accepts only that one.
+        if it knows which log is wanted. So the store is asked for the `expected` identity, if that
+        is given. If a log is found, the next `open` of a directory without data accepts only that
+        log.
         """
 
         async def look() -> str:
@@ -169,7 +179,10 @@ class SharedLog:
         return self._expected
 
     async def _reach(self, retry: RetryPolicy, connect: Callable[[], Awaitable[T]]) -> T:
-        """Connect, and note why that takes long: a caller's timeout may be shorter than ours."""
+        """Connect with retries, and meanwhile record the reason for the wait in the outage's file.
+
+        A caller whose timeout is shorter than the log's reads that reason for its error message.
+        """
         name, outage = self.store.name, self._client.outage
 
         async def attempt() -> T:
@@ -195,7 +208,7 @@ class SharedLog:
             raise
 
     async def close(self) -> None:
-        """Disconnect; the follower ends."""
+        """Disconnect from the store, which ends `follow`."""
         self._expected = ""  # also after a start that has ended before `open`
         if not (client := self._client).is_open:
             return
@@ -212,7 +225,7 @@ class SharedLog:
             await in_thread(self._metadata.close)
 
     async def require_envelope_readers(self) -> None:
-        """Ask whether all live nodes read envelopes; one of an earlier release does not answer.
+        """Check by a roll call that all live nodes read envelopes; older releases do not answer.
 
         Raises:
             CommitLogError: a node has not answered.
@@ -232,13 +245,16 @@ class SharedLog:
 
     @property
     def cluster_id(self) -> int:
-        """Derived from the log's identity, which all nodes see alike."""
+        """The cluster's id, derived from the log's identity, which is equal on all nodes."""
         digest = hashlib.sha256(f"{self.store.name} {self._client.identity.text}".encode()).digest()
         return int.from_bytes(digest[:8], "big") >> 1 or 1
 
     @property
     def node_name(self) -> str:
-        """Host, data directory unless it is a cache, and random digits that the directory keeps."""
+        """This node's name: its host, its data directory unless that is a cache, and random digits.
+
+        The data directory keeps the name across restarts.
+        """
         return self._metadata.node
 
     @property
@@ -252,7 +268,7 @@ class SharedLog:
 
     @property
     def divergence(self) -> str:
-        """How the nodes' snapshots differed when last compared, or their answers; else empty."""
+        """How the nodes' last compared snapshots or their answers have differed; else empty."""
         return self._follower.decoder.divergence or self._answer_exchange.difference
 
     def answer_exchange(self) -> AnswerExchange:
@@ -285,7 +301,7 @@ class SharedLog:
 
     @property
     def position(self) -> Position:
-        """That of the last record that was read."""
+        """The position of the last record that this node has read."""
         return self._follower.decoder.position
 
     @property
@@ -323,7 +339,7 @@ class SharedLog:
     # Reading
 
     def follow(self, first_index: int) -> AsyncGenerator[Committed | SnapshotMark]:
-        """Yield committed entries from an index on, and marks, until the log is closed."""
+        """Yield the committed entries and snapshot marks from an index on, until the log closes."""
         return self._follower.follow(first_index)
 
     async def reach_beginning(self) -> bool:
@@ -336,7 +352,7 @@ class SharedLog:
             store.hurry()
 
     async def read_barrier(self) -> int:
-        """Ask where the log ends, and return the index that is reached when that is read."""
+        """Wait until the log is read to its present end, and return the last entry's index."""
         return await self._follower.read_barrier()
 
     async def ping(self) -> None:
@@ -360,25 +376,25 @@ class SharedLog:
     # Snapshots
 
     async def request_snapshot(self) -> None:
-        """Store a mark; it counts unless another node's is on its way."""
+        """Append a snapshot mark; it is ignored if it follows one that this node has not read."""
         await self._appender.store("mark", _records.pack_mark(self.position.sequence))
 
     async def request_own_snapshot(self) -> None:
-        """Store a mark that the other nodes skip."""
+        """Append an optional snapshot mark, at which only this node has to take a snapshot."""
         mark = _records.pack_mark(self.position.sequence, is_optional=True)
         await self._appender.store("mark", mark)
 
     def is_mark_optional(self, index: int) -> bool:
-        """Tell whether the mark after an entry is such a one."""
+        """Tell whether the snapshot mark at a log index is only for the node that asked for it."""
         mark = self._follower.decoder.marks.get(index)
         return mark is not None and mark.is_optional
 
     async def tell_duty(self, duty: Duty) -> None:
-        """Tell the other nodes what this one is doing; return when it has read that far."""
+        """Append a duty record for this node, and return when this node has read it back."""
         await self._membership.tell_duty(duty)
 
     def duties(self) -> dict[str, Duty]:
-        """Return the duties by node, in the order of their changes; some nodes may be gone."""
+        """Return each node's latest duty record, in the order of changes; a node may be gone."""
         return self._follower.decoder.duties
 
     @property
@@ -411,7 +427,7 @@ class SharedLog:
         return published[0].metadata if published else None
 
     async def published_age_s(self) -> float:
-        """Return for how long nodes have run since one has last published a snapshot."""
+        """Return the log's elapsed time since any node has last published a snapshot."""
         return await self._snapshots.age_s()
 
     async def other_nodes(self) -> set[str]:
@@ -419,7 +435,10 @@ class SharedLog:
         return {one.name for one in await self._client.members()} - {self.node_name}
 
     async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
-        """Ask some of `other_nodes`, which also has those that were killed a moment ago."""
+        """Tell whether any of the named nodes answers a roll call within `limit_s`.
+
+        `other_nodes` alone cannot tell, because it also has nodes that were killed a moment ago.
+        """
         return bool(names) and await self._membership.is_any_alive(names, limit_s)
 
     async def version_entries(self) -> dict[int, Change]:
@@ -428,35 +447,41 @@ class SharedLog:
         return self._follower.decoder.changes
 
     async def ask_for_snapshot(self, after: int) -> None:
-        """Have the other hosts publish a snapshot after an index; return also if none can."""
+        """Ask the other hosts to publish a snapshot after the log index `after`, and wait for it.
+
+        This also returns if no host can publish one.
+        """
         await self._snapshots.ask_hosts(after)
 
     def decline_mark(self, index: int) -> None:
-        """Tell a node that waits in `ask_for_snapshot` that a mark brings none from this host."""
+        """Tell any node that waits in `ask_for_snapshot` that this host skips a snapshot mark."""
         if (mark := self._follower.decoder.marks.get(index)) is not None:
             mark.is_declined = True
 
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
-        """Return when a published snapshot reaches a version entry, or this node has to take it."""
+        """Wait for the snapshot before a version entry, or until this node has to take it."""
         await self._snapshots.wait_for_handover(index, has_replayed=has_replayed)
 
     async def announce_extra_mark(self) -> None:
-        """Tell all nodes that the next mark is for a stop or a change of version."""
+        """Tell all nodes that the next snapshot mark is no reason to purge history.
+
+        Such an *extra* snapshot mark is for a stop, a change of version or a slow replay.
+        """
         await self._appender.store("state", _records.pack_extra(self.node_name))
 
     def is_mark_extra(self) -> bool:
-        """Tell whether the newest mark is such a one."""
+        """Tell whether the newest snapshot mark is for a stop, a new version or a slow replay."""
         return self._follower.decoder.is_mark_extra
 
     async def nodes_without_snapshots(self, count: int, after_index: int) -> list[str]:
-        """Return the live nodes that have told of fewer snapshots after an index."""
+        """Return the live nodes that have reported fewer than `count` snapshots after an index."""
         members = await self._client.members()
         marks = self._follower.decoder.marks
         told = [name for at, mark in marks.items() if at > after_index for name in mark.told]
         return sorted(one.name for one in members if told.count(one.name) < count)
 
     def skip_mark(self, index: int) -> None:
-        """Tell the other nodes soon that this one takes no snapshot at a mark."""
+        """Have the heartbeat tell the other nodes that this node skips a snapshot mark."""
         mark = self._follower.decoder.marks.get(index)
         if mark is not None and self.node_name not in mark.told:
             mark.is_skipped = True
@@ -467,9 +492,10 @@ class SharedLog:
         self._follower.reproducible_format = format
 
     async def publish_snapshot(self, metadata: SnapshotMetadata, directory: Path) -> None:
-        """Tell all nodes the checksum; the first one to do so uploads its snapshot.
+        """Append a snapshot's checksum to the log; the first node to do so uploads its snapshot.
 
-        If other nodes take a snapshot at this mark, one of them must hold the same.
+        If other nodes take a snapshot at this snapshot mark, one of them must have the same
+        checksum.
         """
         await self._snapshots.publish(metadata, directory)
 
@@ -478,7 +504,7 @@ class SharedLog:
         return await self._snapshots.fetch(newer_than, directory)
 
     async def purge(self, up_to: int) -> None:
-        """Drop what the oldest retained snapshot makes superfluous."""
+        """Delete the snapshots that are not retained, and the records before the oldest that is."""
         self._follower.published = kept = await self._manifest.cut()
         if self._manifest.retained(kept) <= len(kept) and kept[-1].position.index <= up_to:
             await self._client.trim(kept[-1])
@@ -489,7 +515,7 @@ class SharedLog:
         The log serves nobody from now on, until this call or a repetition of it has succeeded.
 
         Raises:
-            CommitLogError: it is not new, or the servers refused.
+            CommitLogError: the log is not new, or the servers refused.
         """
         await self._keeper.seed(metadata, directory)
 

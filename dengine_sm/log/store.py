@@ -95,11 +95,11 @@ class Place(NamedTuple):
 
     position: int = 0
     tag: int = 0
-    """That of the record; 0 if the node does not know it."""
+    """The `Record.tag` of that record; 0 if the node does not know it."""
 
 
 class Record(NamedTuple):
-    """What was appended."""
+    """One item that was appended to a store, as `read` returns it."""
 
     position: int
     tag: int
