@@ -62,7 +62,10 @@ class HeaderKeeper:
         return await self._client.retry.call("read the log", read, may_be_long=True)
 
     async def repeat(self, position: Position, format: str) -> None:
-        """Make sure that a node which begins at a snapshot finds the header after it."""
+        """Append the header again, unless the log already has a header after `position`.
+
+        A node that begins at the snapshot at that position reads no earlier record.
+        """
         if self.header and self._follower.decoder.header_at <= position.sequence:
             name = _header.name_in(format) or self.header.name
             await self._follower.tell(pack_header(self.header._replace(name=name)))

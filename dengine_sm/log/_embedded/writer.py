@@ -92,7 +92,9 @@ class FileLog:
         self.directory = self.segment_directory = directory
         self._folder = str(directory)
         self._checked_version: tuple[int, ...] | None = None
-        """The directory's identity and change time when the open file was last found in it."""
+        """The identity and change time that the log's directory had when `require_in_place` last
+        found the open file there.
+        """
         self._options = options or FileLogOptions()
         self._segments: list[Segment] = []
         self._fd = self._synced_fd = -1

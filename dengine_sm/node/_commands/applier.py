@@ -280,8 +280,7 @@ class Applier:
     async def _note_progress(self) -> bool:
         """Finish a rebuild that has caught up, and wake the callers of `wait_applied`.
 
-        Return False while a rebuild goes on, and True if entries go to the machine that answers
-        reads.
+        Return False while a rebuild goes on, and otherwise True.
         """
         was_rebuilding = self._manager.is_rebuilding
         if not await self._manager.finish_rebuild():

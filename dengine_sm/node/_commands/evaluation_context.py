@@ -35,7 +35,8 @@ class NodeContext:
         """The processes that share the node through `connect`."""
         self.members, self.reached_for_s = core.members, core.log_abilities.reached_for_s
         self.show_check = CheckNote(core.directory.path).show
-        """Puts the progress of a deploy's check into the status, or removes it."""
+        """Shows the progress of a deploy's check in the node's status; None removes that progress.
+        """
         self.runs_tasks, self.is_temporary = core.config.node.run_tasks, core.role.is_temporary
 
     def machine(self) -> Any:
@@ -43,7 +44,7 @@ class NodeContext:
         return self._core.running().machine
 
     def is_rebuilding(self) -> bool:
-        """Tell whether entries go to a new machine, which does not answer reads yet."""
+        """Tell whether the state is being rebuilt in a new machine, which answers no reads yet."""
         return self._manager.is_rebuilding
 
     async def wait_applied(self, index: int) -> None:

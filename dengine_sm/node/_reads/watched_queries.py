@@ -74,7 +74,7 @@ class WatchedQueries:
         """
 
     async def answers(self, query: bytes) -> AsyncGenerator[Answer]:
-        """Yield the answer after a read barrier, and again whenever it has changed."""
+        """Yield a query's answer after a read barrier, and again whenever the answer changes."""
         await self._reads.barrier()
         last, index = None, -1
         while True:

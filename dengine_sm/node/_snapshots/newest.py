@@ -55,7 +55,7 @@ class NewestSnapshot:
 
     @property
     def regular_index(self) -> int:
-        """The log index at which the newest regular snapshot ends; 0 without such a snapshot."""
+        """The log index at which the newest snapshot of the retained history ends; else 0."""
         return one.metadata.last_included.index if (one := self.regular) else 0
 
     def find(self) -> None:
@@ -67,7 +67,10 @@ class NewestSnapshot:
         self.previous_index, self.previous_regular_index = self.index, self.regular_index
 
     async def use(self, taken: PublishedSnapshot, *, is_interim: bool) -> None:
-        """Make a snapshot the newest, and delete the interim snapshot that it replaces."""
+        """Make `taken` the newest snapshot, and delete its predecessor if that was interim.
+
+        An interim snapshot only shortens a replay, and is no part of the retained history.
+        """
         replaced = self.before_interim and self.snapshot
         self.before_interim = self.regular if is_interim else None
         self.snapshot, self.is_overdue = taken, False

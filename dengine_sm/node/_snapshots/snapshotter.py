@@ -329,7 +329,7 @@ class Snapshotter:
             return taken
 
     async def _length_of(self, machine: StateMachine) -> int | None:
-        """Return the `len()` of a custom machine, for the trial of its snapshot."""
+        """Return a custom machine's `len()`, which the trial install of its snapshot checks."""
         if not self._manager.is_custom:
             return None
         # A cancellation has to reach the snapshot at once, and not wait for this thread.

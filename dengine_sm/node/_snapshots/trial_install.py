@@ -69,12 +69,14 @@ class Trials:
         self._source = source = manager.source
         self._is_separate = False if source.destroys or source.shares_state else None
         """Whether each instance of the machine keeps a separate state in its own directory; None
-        until a trial has shown that.
+        until a trial install has shown that.
         """
         self._not_checked = ""
 
     async def check(self, snapshot: PublishedSnapshot, directory: Path, length: int | None) -> bool:
-        """Verify a snapshot and install it; if no trial is possible, warn once and return False.
+        """Verify a snapshot, and install it in a second machine under `directory` as a test.
+
+        If that test is not possible, warn once and return False.
 
         Raises:
             SnapshotError: the snapshot is damaged, or does not install.
@@ -100,7 +102,7 @@ class Trials:
         return True
 
     async def _start_and_compare(self, machine: StateMachine) -> None:
-        """Start a trial's machine, and check that it shares no state with the machine in use.
+        """Start a second machine, and check that it shares no state with the machine in use.
 
         The `len()` of both machines shows whether the new one sees the other's items, or has
         deleted them.

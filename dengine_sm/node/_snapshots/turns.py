@@ -46,7 +46,8 @@ class Turns:
         """
         self._format = ""
         self._silent_s: dict[str, float] = {}
-        """For how long each host has been silent while this one has waited for it."""
+        """For each saving host, how long this host has waited for it without seeing its heartbeat.
+        """
 
     async def begin(self) -> None:
         """Tell the other hosts that this host serves; a temporary node tells them nothing."""

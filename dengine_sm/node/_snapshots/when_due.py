@@ -79,11 +79,11 @@ class Reason(Enum):
 class Serving(NamedTuple):
     """The facts from which `why_due` decides while a node serves.
 
-    In the fields, "the last snapshot" is the newest snapshot that is not an interim one.
+    In the fields, "the last snapshot" leaves out interim snapshots, which only shorten a replay.
     """
 
     snapshot_index: int
-    """The log index of the newest snapshot, which may be an interim one; 0 without a snapshot."""
+    """The log index of the newest snapshot, even if that only shortens a replay; 0 without one."""
     snapshot_bytes: int
     required_index: int
     """The log index that a snapshot has to reach, because the version has changed there."""
@@ -94,7 +94,9 @@ class Serving(NamedTuple):
     """The size of the log since the last snapshot."""
     min_log_bytes: int
     stored_bytes: int
-    """The size of a shared log's records since the last snapshot, with the records of answers."""
+    """The size of all records of a shared log since the last snapshot, including those with
+    checksums of answers.
+    """
     max_bytes: float
     """The most bytes that the log can hold."""
     is_store_full: bool

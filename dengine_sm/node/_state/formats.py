@@ -73,7 +73,7 @@ def _has(data_dir: Path, *patterns: str) -> bool:
 
 
 def _is_own(data_dir: Path) -> bool:
-    """Tell whether a node wrote here; the names `STATE` and `state-N` alone do not show it."""
+    """Tell whether a node has written a directory; names such as `STATE` are no proof of that."""
     if _has(data_dir, *_OWN):
         return True
     for name in ("STATE", "STATES"):

@@ -100,13 +100,11 @@ class MachineManager:
         self.can: Capabilities | None = None
         """The optional methods that `machine` has; None while there is no such machine."""
         self.sessions = SessionTable()
-        """The session table of the machine that entries go to; during a rebuild, that is the new
-        machine.
-        """
+        """The session table of a custom machine; during a rebuild, that of the new state."""
         self.is_custom = False
         """Whether the open machine is a custom one, whose versions and sessions the node keeps."""
         self.versions: Versions | None = None
-        """The versions of the machine that entries go to; None unless that machine is custom."""
+        """Tracks the log's version for a custom machine; None for any other kind of machine."""
         self.answers: AnswerNotes | None = None
         """The checksums of the machine's earlier answers, with which a replay is compared; None
         unless the machine is custom.
@@ -139,7 +137,7 @@ class MachineManager:
 
     @property
     def is_rebuilding(self) -> bool:
-        """Whether entries go to a machine that does not answer reads yet."""
+        """Whether the state is being rebuilt in a new machine, which does not answer reads yet."""
         return self._rebuild is not None
 
     @property
@@ -377,7 +375,7 @@ class MachineManager:
         """Let the new state take the place of the old one if it has caught up.
 
         Returns:
-            Whether entries go to the machine that answers reads.
+            False while the rebuild goes on, and otherwise True.
         """
         rebuild = self._rebuild
         if rebuild is None:
@@ -537,7 +535,7 @@ class MachineManager:
     async def apply(
         self, stored: EntryBlock, unescaped: EntryBlock | None = None, change: Change | None = None
     ) -> Sequence[ApplyResult]:
-        """Apply a chunk to the machine that entries go to, and check its results.
+        """Apply a chunk and check its results; during a rebuild, the new machine gets the chunk.
 
         For a custom machine, the arguments are one part from `split_by_version`.
 
@@ -627,7 +625,7 @@ class MachineManager:
             failed.mark(error)
 
     async def reopen(self) -> None:
-        """Stop and start the machine that entries go to, after a write that failed."""
+        """Stop and start the machine that applies entries, after one of its writes has failed."""
         async with self.applying:
             machine = self.target()
             with suppress(StorageError):  # what was not written is applied again

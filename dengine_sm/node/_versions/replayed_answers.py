@@ -65,7 +65,7 @@ class AnswerNotes:
         self._highest = 0
 
     def add(self, entries: EntryBlock, results: Sequence[ApplyResult], is_current: bool) -> None:
-        """Note the machine's own results, and compare them with earlier notes.
+        """Store checksums of the machine's results, and compare them with those of earlier runs.
 
         Args:
             entries: the entries as the machine got them.
@@ -97,7 +97,7 @@ class AnswerNotes:
             pass
 
     def _compare(self, entries: EntryBlock, notes: list[bytes]) -> None:
-        """Compare new notes of answers with the stored ones, and report a different answer.
+        """Compare new checksums of answers (`notes`) with the stored ones; report a difference.
 
         Where a stored note has to be kept, it replaces the new note in `notes`.
         """
@@ -174,7 +174,7 @@ class AnswerNotes:
         return self._fd
 
     def _read(self, first: int, size: int) -> bytes:
-        """Read `size` bytes of notes from entry `first` on; slots beyond the file are zeros."""
+        """Return `size` bytes of the file from the slot of entry `first` on, padded with zeros."""
         start = first % _SLOTS * _NOTE_BYTES
         if size > (room := _RING_BYTES - start):
             return self._read(first, room) + self._read(0, size - room)

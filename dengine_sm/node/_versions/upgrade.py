@@ -182,7 +182,7 @@ class Upgrade:
             raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
 
     async def _before_next_entry(self, log: ClusterLog) -> int:
-        """Return the last index of the present version; 0 if no version entry ends it."""
+        """Return the log index before the next version entry; 0 if no version entry follows."""
         applied, changes = self._manager.applied.index, (await log.version_entries()).items()
         return next((at for at, one in changes if at > applied and self.versions.counts(one)), 0)
 
