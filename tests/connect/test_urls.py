@@ -291,7 +291,7 @@ def test_a_cache_root_that_is_a_link_is_refused(url, tmp_path):
         ("mysql://me:hunter2@here/x", r"no installed log takes mysql:// \(installed: .*lite://"),
         (Path("lite://me:hunter2@here/x"), "expected a URL as a str"),
         (b"lite://me:hunter2@here/x", "expected a path, a URL"),
-        (["lite://me:hunter2@here/x"], "expected PRIMARY:PORT"),
+        (["lite://me:hunter2@here/x"], "expected HOST:PORT"),
         (NodeConfig(log=LogSection(url="me:hunter2@here")), "log.url: expected a URL"),
         (NodeConfig(log=LogSection("nats", url="lite://me:hunter2@here/x")), "log.engine is"),
         (NodeConfig(log=LogSection(options={"path": "y"}, url="lite://here/x")), "another value"),
