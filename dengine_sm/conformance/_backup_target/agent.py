@@ -32,21 +32,15 @@ class TargetAgent(Agent):
     second backup that `connect` opens.
     """
 
-    def __init__(self, open_backup: Open, name: str, hide: Callable[[str], str]) -> None:
-        self._open, self._name, self._hide = open_backup, name, hide
+    unavailable = TargetUnavailableError
+    facts = ObjectExistsError, ObjectMissingError
 
-    def hidden(self, text: str) -> str:
-        return self._hide(text)
+    def __init__(self, open_backup: Open, name: str, hide: Callable[[str], str]) -> None:
+        self._open, self._name, self.hidden = open_backup, name, hide
 
     def build(self, directory: Path) -> Node:
         SUPPLIED.set({URL: lambda: Retrying(self._open(self._name))})
         return NodeBuilder(config_of(directory, URL)).build()
-
-    def outcome_of(self, error: Exception) -> str:
-        if isinstance(error, TargetUnavailableError):
-            return "in doubt"
-        facts = ObjectExistsError, ObjectMissingError
-        return next((one.__name__ for one in facts if isinstance(error, one)), "broke")
 
     async def ship(self) -> None:
         await _patiently(core_of(self.node).shipper.flush)
@@ -71,15 +65,15 @@ class TargetAgent(Agent):
         """Open the backup on which later direct calls of the target work."""
         self._target = Retrying(self._open(name))
 
-    async def visit(self, name: str) -> None:
+    async def open_and_list(self, name: str) -> None:
         """Open, list and close a backup, as a tool does while a node writes to the backup."""
 
-        def visit() -> None:
+        def open_and_list() -> None:
             with closing(Retrying(self._open(name))) as target:
                 target.list("branches/")
                 target.close()
 
-        await asyncio.to_thread(visit)
+        await asyncio.to_thread(open_and_list)
 
     async def once(self, method: str, *arguments: Any) -> Any:
         return await asyncio.to_thread(_result, self._target.target, method, *arguments)
@@ -99,7 +93,7 @@ class TargetAgent(Agent):
         self._tripwire.cut_off(codes[0], codes[1], duration_s)
         try:
             return await self.once(*call)
-        except (ObjectExistsError, ObjectMissingError) as error:
+        except self.facts as error:
             return self.outcome_of(error)
         except Exception:
             return None
@@ -115,7 +109,7 @@ class TargetAgent(Agent):
         """
         try:
             return await asyncio.to_thread(_result, self._target, method, *arguments)
-        except (ObjectExistsError, ObjectMissingError) as error:
+        except self.facts as error:
             return self.outcome_of(error)
 
 

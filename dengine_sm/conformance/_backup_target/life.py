@@ -298,7 +298,7 @@ class TargetLife(Life):
         """
 
         async def rival(host: Host) -> None:
-            await host.ask("visit", self._neighbour)
+            await host.ask("open_and_list", self._neighbour)
             await self._expect_create(host, other, self._content())
 
         attempt = await disturbed(

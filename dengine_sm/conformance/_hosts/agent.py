@@ -26,8 +26,13 @@ offset, and the next write fails.
 """
 
 
-def digest(data: bytes) -> str:
-    """Return the length and a short hash of some bytes, to compare and show in their place."""
+def digest(data: bytes | None) -> str:
+    """Return the length and a short hash of some bytes, to compare and show in their place.
+
+    None stands for a blob whose read has raised `PurgedError`.
+    """
+    if data is None:
+        return "PurgedError"
     return f"{len(data)} bytes, sha256 {hashlib.sha256(data).hexdigest()[:16]}"
 
 
@@ -55,11 +60,13 @@ class Agent:
     """A function that tells the kit that a call is paused, and blocks until the kit resumes the
     call. The forked process of a `Host` sets it.
     """
+    hidden: Callable[[str], str] = str
+    """A function that returns a text without the secrets of the plugin."""
+    unavailable: type[Exception]
+    """The error by which the plugin asks for a retry."""
+    facts: tuple[type[Exception], ...]
+    """The errors by which the plugin states a fact about its data, such as a missing object."""
     node: Node
-
-    def hidden(self, text: str) -> str:
-        """Return text without the plugin's secrets."""
-        return text
 
     def build(self, directory: Path) -> Node:
         """Return an unstarted node for a data directory; a subclass makes it use the plugin."""
@@ -74,7 +81,9 @@ class Agent:
 
     def outcome_of(self, error: Exception) -> str:
         """Return what a node concludes from an error of the plugin; see `Attempt.outcome`."""
-        raise NotImplementedError
+        if isinstance(error, self.unavailable):
+            return "in doubt" if getattr(error, "is_in_doubt", True) else "refused"
+        return next((one.__name__ for one in self.facts if isinstance(error, one)), "broke")
 
     async def start(self, directory: str) -> None:
         self.node = self.build(Path(directory))

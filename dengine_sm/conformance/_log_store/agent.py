@@ -28,20 +28,14 @@ class StoreAgent(Agent):
     `connect` opens.
     """
 
-    def __init__(self, trial: StoreTrial, name: str) -> None:
-        self._trial, self._name = trial, name
+    unavailable = StoreUnavailableError
+    facts = PurgedError, DataLossError, MissingLogError
 
-    def hidden(self, text: str) -> str:
-        return self._trial.subject.redacted(text)
+    def __init__(self, trial: StoreTrial, name: str) -> None:
+        self._trial, self._name, self.hidden = trial, name, trial.subject.redacted
 
     def build(self, directory: Path) -> Node:
         return new_node(self._trial, directory, self._trial.subject.create(self._name))
-
-    def outcome_of(self, error: Exception) -> str:
-        if isinstance(error, StoreUnavailableError):
-            return "in doubt" if error.is_in_doubt else "refused"
-        facts = PurgedError, DataLossError, MissingLogError
-        return next((one.__name__ for one in facts if isinstance(error, one)), "broke")
 
     def _new_client(self, name: str) -> StoreClient:
         return StoreClient(self._trial, self._trial.subject.create(name), name, "store")

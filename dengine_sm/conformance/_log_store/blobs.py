@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._hosts.agent import digest
 from dengine_sm.conformance._log_store.trial import (
     StoreClient,
     StoreTrial,
@@ -28,13 +28,6 @@ async def _failing_chunks() -> AsyncIterator[bytes]:
     async for chunk in chunks_of([b"never", b"finished"]):
         yield chunk
     raise _UploadError
-
-
-def digest(data: bytes | None) -> str:
-    """Return the length and a short hash of a blob; "PurgedError" for None, a trimmed blob."""
-    if data is None:
-        return "PurgedError"
-    return f"{len(data)} bytes, sha256 {hashlib.sha256(data).hexdigest()[:16]}"
 
 
 async def snapshots(trial: StoreTrial) -> None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._hosts.agent import digest
 from dengine_sm.conformance._hosts.host import Host
 from dengine_sm.conformance._hosts.life import Disturbed, Life
-from dengine_sm.conformance._log_store.blobs import digest
 from dengine_sm.conformance._log_store.trial import StoreTrial, own, place_of
 from dengine_sm.log.store import Place, Record
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 from dengine_sm.conformance._harness.findings import expect, require
-from dengine_sm.conformance._log_store.blobs import digest
+from dengine_sm.conformance._hosts.agent import digest
 from dengine_sm.conformance._log_store.records import (
     Written,
     compare_records,
