@@ -25,11 +25,22 @@ def current_frames() -> Iterator[dict[int, FrameType]]:
     finalizer then releases the GIL, the other thread leaves the frame, and the interpreter crashes.
     So the collector pauses for the block.
     """
-    with _locks.setdefault(os.getpid(), threading.Lock()):
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            yield sys._current_frames()
-        finally:
-            if was_enabled:
-                gc.enable()
+    with _locks.setdefault(os.getpid(), threading.Lock()), reference_counting_only():
+        yield sys._current_frames()
+
+
+@contextmanager
+def reference_counting_only() -> Iterator[None]:
+    """Pause the garbage collector for the block, and leave it disabled if it was disabled."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+def module_of(frame: FrameType) -> str:
+    """Return the name of the module whose code runs in a frame."""
+    return str(frame.f_globals.get("__name__"))

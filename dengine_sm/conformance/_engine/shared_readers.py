@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 
+from dengine_sm._base.frames import reference_counting_only
 from dengine_sm._identity import IDENTITY_FILE
 from dengine_sm.conformance._engine.operations import generation, generation_of, latest_generation
 from dengine_sm.conformance._harness.case import Case
@@ -172,17 +172,6 @@ def _hold_a_view(subject: Subject, directory: Path) -> Iterator[None]:
             time.sleep(1)
 
 
-@contextmanager
-def _reference_counting_only() -> Iterator[None]:
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
 def _lost_views(case: Case, directory: Path) -> None:
     """Check that a view which is closed, dropped or lost in a kill does not make the files grow.
 
@@ -209,7 +198,7 @@ def _lost_views(case: Case, directory: Path) -> None:
         holder.kill()
         holder.wait()
         expect_reuse("a reader was killed")
-        with _reader(trial.subject, directory) as reader, _reference_counting_only():
+        with _reader(trial.subject, directory) as reader, reference_counting_only():
             note("SharedReader.view(which is closed in a scan; the reader stays idle)")
             with closing(reader.view()) as view:
                 next(iter(view.scan(b"", None)))

@@ -29,6 +29,7 @@ from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
+from dengine_sm._base.frames import module_of
 from dengine_sm.conformance._harness.findings import is_stdlib
 from dengine_sm.entries import EntryBlock
 from dengine_sm.storage._store import StoredEngine
@@ -234,7 +235,7 @@ def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | 
     callbacks = [getattr(one, "__code__", None) for one in gc.callbacks]
     stack = []
     while frame is not None and not (code := frame.f_code).co_filename.startswith(_KIT):
-        if code in callbacks or code.co_filename == _ENGINE or _module(frame) in _UNWATCHED:
+        if code in callbacks or code.co_filename == _ENGINE or module_of(frame) in _UNWATCHED:
             return None
         stack.append(frame)
         frame = frame.f_back
@@ -259,12 +260,8 @@ def _authors_frame(stack: list[FrameType]) -> FrameType | None:
     return next(iter(own), None)
 
 
-def _module(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
-
-
 def _package(frame: FrameType) -> str:
-    return _module(frame).partition(".")[0]
+    return module_of(frame).partition(".")[0]
 
 
 def _is_installed(path: str) -> bool:

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from dengine_sm._base.frames import current_frames
+from dengine_sm._base.frames import current_frames, module_of
 
 TERMINAL = pytest.StashKey[int]()
 """The stash key for a duplicate of the standard error descriptor, which pytest does not capture."""
@@ -73,7 +73,7 @@ def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[FrameType]
     for loop in (frame.f_locals["self"] for frame in main if frame.f_code is _RUN_LOOP):
         for task in asyncio.all_tasks(loop):
             calls += [*filter(_is_plugin, _awaiting(task.get_coro()))][:1]
-    if main[1:] and _module(main[-2]).startswith(_OWN_WAITS):
+    if main[1:] and module_of(main[-2]).startswith(_OWN_WAITS):
         return
     # The check may wait for threads or tasks. The key includes their calls of the plugin, so that
     # each call that begins or ends there counts as progress.
@@ -86,18 +86,13 @@ def _awaiting(coroutine: Any) -> Iterator[FrameType]:
         coroutine = coroutine.cr_await
 
 
-def _module(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
-
-
 def _is_kit(frame: FrameType) -> bool:
-    return _module(frame).startswith("dengine_sm.") and ".conformance." in _module(frame)
+    return module_of(frame).startswith("dengine_sm.") and ".conformance." in module_of(frame)
 
 
 def _is_plugin(frame: FrameType) -> bool:
-    return _module(frame).partition(".")[0] not in _NO_PLUGINS and "hypothesis" not in _module(
-        frame
-    )
+    module = module_of(frame)
+    return module.partition(".")[0] not in _NO_PLUGINS and "hypothesis" not in module
 
 
 def _describe(frame: FrameType) -> str:

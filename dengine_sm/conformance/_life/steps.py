@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -17,7 +16,7 @@ from dengine_sm.conformance._harness.subject import key_reads, query_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._life.history import Step, draw_history
 from dengine_sm.conformance._life.node import ODD_NAME, Action, Host
-from dengine_sm.conformance._scale.large_states import Growth, keys_in
+from dengine_sm.conformance._scale.large_states import Growth, keys_in, noise
 from dengine_sm.kv import Delete, Put, encode_command
 
 _WORK = {"commands": 20, "odd_commands": 3, "read": 8, "wait": 3, "flush": 3, "cancel": 3}
@@ -253,7 +252,9 @@ class Script:
                     shorter.append(encode_command(Put(key, value[::3])))
         elif growth := trial.growth:
             commands += growth.earlier
-            for number, text in enumerate(["a" * _SIZES[-1], *(_text(rng, one) for one in sizes)]):
+            for number, text in enumerate(
+                ["a" * _SIZES[-1], *(noise(one, rng.randbytes) for one in sizes)]
+            ):
                 with suppress(Exception):  # the command's format may not hold such a text
                     commands.append(growth.command(number, text))
                     self._ask_for(growth, number)
@@ -269,7 +270,7 @@ class Script:
         example = self._examples[step.seed]
         size = _longest_text(self._trial, example)
         words = f"{self._trial.describe(example.command)} with {size:,} characters"
-        commands = [*example.earlier, example.field.holding(_text(step.rng(), size))]
+        commands = [*example.earlier, example.field.holding(noise(size, step.rng().randbytes))]
         yield self._propose(commands, 500, f"{words} in place of {example.field.value!r}")
 
 
@@ -299,7 +300,3 @@ def _longest_text(trial: Trial, example: Example) -> int:
 def _is_text(example: Example) -> bool:
     field = example.field
     return example.is_accepted and field.form != "raw" and isinstance(field.value, str | bytes)
-
-
-def _text(rng: Random, size: int) -> str:
-    return base64.b64encode(rng.randbytes(size * 3 // 4), b"aA").decode()

@@ -7,6 +7,8 @@ import enum
 import socket
 from contextlib import closing, suppress
 
+from dengine_sm._base.loop_guard import cancel_all
+
 _HOST = "127.0.0.1"
 
 
@@ -65,9 +67,7 @@ class Proxy:
 
     async def close(self) -> None:
         """Close the listeners and all connections."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     async def _accept(self, listener: socket.socket, host: str, port: int) -> None:
         while True:

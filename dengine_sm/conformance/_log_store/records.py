@@ -51,14 +51,12 @@ async def _cancelled(call: Awaitable[object], after_s: float) -> None:
             await call
 
 
-async def write_record(
-    writer: StoreClient, written: Written, data: bytes, kind: str = "log"
-) -> None:
+async def write_record(writer: StoreClient, written: Written, data: bytes) -> None:
     """Append a record with a new key, check that its position is new, and add it to `written`."""
-    position, last = await writer.append(data, kind), writer.place.position
+    position, last = await writer.append(data), writer.place.position
     holds = position > last and position not in written
     require("position of a new record", holds, f"an unused one after {last}", position)
-    written[position] = kind, data
+    written[position] = "log", data
 
 
 async def _fill(writers: Sequence[StoreClient], written: Written, count: int) -> None:

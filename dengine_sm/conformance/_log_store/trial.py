@@ -243,9 +243,9 @@ class StoreClient:
         except PurgedError:
             return "trimmed records"
 
-    async def append(self, data: bytes, kind: str = "log") -> int:
+    async def append(self, data: bytes) -> int:
         """Append a record with a new key."""
-        position: int = await self.call("append", self._trial.key(), kind, data, self.place)
+        position: int = await self.call("append", self._trial.key(), "log", data, self.place)
         return position
 
     async def tail(self) -> int:

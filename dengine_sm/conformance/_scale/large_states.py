@@ -110,9 +110,9 @@ def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
     return 0, 0
 
 
-def noise(size: int) -> str:
+def noise(size: int, randbytes: Callable[[int], bytes] = os.urandom) -> str:
     """Return alphanumeric text that compresses badly."""
-    return base64.b64encode(os.urandom(size * 3 // 4), b"aA").decode()
+    return base64.b64encode(randbytes(size * 3 // 4), b"aA").decode()
 
 
 def keys_in(commands: Iterable[bytes]) -> list[bytes]:
