@@ -70,10 +70,10 @@ def machine_tests_of(name: str) -> type[Any] | None:
         if offered(machine, SupportsOperations) is None:
             return None
     from dengine_sm.application import Application
-    from dengine_sm.application._hosted.conformance.discovery import import_class, tests_of
+    from dengine_sm.application._hosted.conformance.discovery import checked_class, tests_of
 
     if machine is None:
-        return tests_of(import_class(name))
+        return tests_of(checked_class(_imported(name), name))
     return tests_of(machine.state.newest) if isinstance(machine, Application) else None
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dengine_sm._base import inputs
 from dengine_sm.application import Machine
 from dengine_sm.application._hosted.conformance.suite import MachineTests
 from dengine_sm.errors import ConfigError
@@ -15,12 +14,8 @@ def tests_of(found: type) -> type[MachineTests]:
     return type(f"Test{found.__name__}", (MachineTests,), {"machine": found})
 
 
-def import_class(place: str) -> type:
-    """Import the `Machine` or the `MachineTests` that MODULE:CLASS names."""
-    try:
-        found = inputs.import_object(place)
-    except ValueError as exc:
-        raise ConfigError(f"--machine {place}: {exc}") from exc
+def checked_class(found: object, place: str) -> type:
+    """Return `found`, which the user has named as `place`, if the kit can run it as a `Machine`."""
     bases = (Machine, MachineTests)
     if not isinstance(found, type) or not issubclass(found, bases) or found in bases:
         raise ConfigError(
