@@ -79,6 +79,23 @@ class Reached:
     """
 
 
+@attrs.frozen
+class _Request:
+    """What a CLI command asks of data that no node on this computer has open.
+
+    `scratch` is a temporary directory. `machine` and `runs_code` are as in `Ask`.
+    """
+
+    data: Location
+    scratch: Path
+    machine: str | None
+    runs_code: bool
+    question: Question | None
+
+
+_NodeOrAnswer = AbstractAsyncContextManager[Node] | Reached
+
+
 @asynccontextmanager
 async def node_for(
     target: Target,
@@ -102,19 +119,16 @@ async def node_for(
     async with AsyncExitStack() as stack:
         temporary = TemporaryDirectory(prefix="dengine-sm-", ignore_cleanup_errors=True)
         scratch = Path(stack.enter_context(temporary))
-        given = config, scratch, machine, runs_code, question
-        node_or_answer: AbstractAsyncContextManager[Node] | Reached
+        request = _Request(data, scratch, machine, runs_code, question)
         # Ctrl-C may abandon this daemon thread, which is safe because it only reads from servers.
         if data.kind is Kind.LOG:
-            node_or_answer = await in_daemon(partial(_on_log, *given), "dengine-sm-read")
+            node_or_answer = await in_daemon(partial(_on_log, request, config), "dengine-sm-read")
         elif use is Use.READ and data.kind is Kind.BACKUP:
-            node_or_answer = await in_daemon(partial(_on_copy, data, *given), "dengine-sm-read")
+            node_or_answer = await in_daemon(partial(_on_copy, request, config), "dengine-sm-read")
         elif use is Use.READ:
-            node_or_answer = await in_thread(_on_copy, data, *given)
+            node_or_answer = await in_thread(_on_copy, request, config)
         else:
-            node_or_answer = _in_place(
-                data, config, use, machine, runs_code, bool(target.config_file)
-            )
+            node_or_answer = _in_place(request, config, use, bool(target.config_file))
         if isinstance(node_or_answer, Reached):
             yield node_or_answer
             return
@@ -156,52 +170,40 @@ def running_node(target: Target) -> str | None:
     return (primary_address if config.log.url else address_in)(config.node.data_dir)
 
 
-def _on_log(
-    config: NodeConfig,
-    scratch: Path,
-    machine: str | None,
-    runs_code: bool,
-    question: Question | None,
-) -> AbstractAsyncContextManager[Node] | Reached:
-    with on_servers(config, scratch) as log:
-        chosen = _machine_of(log.name, log.format, config, machine, runs_code)
-        if question is not None and data_name_in(log.format):
+def _on_log(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
+    with on_servers(config, request.scratch) as log:
+        chosen = _machine_of(request, config, log.name, log.format)
+        if request.question is not None and data_name_in(log.format):
             # After one of these errors, fall back to a temporary node. It explains why the log is
             # unusable, and it starts again if the log is purged while it reads.
             with suppress(StorageError, SnapshotError, PurgedError):
                 present = range_of(log, None, None)
-                if (answer := _answer(question, present, chosen, config, scratch, log)) is not None:
+                if (answer := _answer(request, config, present, chosen, log)) is not None:
                     return Reached("", answer=answer)
     return temporary_node(config, chosen)
 
 
 def _answer(
-    question: Question,
+    request: _Request,
+    config: NodeConfig,
     present: LogRange,
     chosen: Any,
-    config: NodeConfig,
-    scratch: Path,
     log: OnServers | None = None,
 ) -> Any:
-    """Answer `question` from an excerpt of a `Machine`'s state; None if a node is needed."""
+    """Answer from an excerpt of a `Machine`'s state, or return None if a node is needed."""
     from dengine_sm.application import Machine
     from dengine_sm.application._hosted.admin import excerpts, inspection
 
-    if not (isinstance(chosen, type) and issubclass(chosen, Machine)):
+    if request.question is None or not (isinstance(chosen, type) and issubclass(chosen, Machine)):
         return None
     with progress_bar("reading") as advance:
         excerpt = excerpts.excerpt_of(present, advance)
     backend = NodeBuilder(config).state_machine(chosen).source().name
-    return inspection.answer(question, excerpt, chosen, backend, scratch, log)
+    return inspection.answer(request.question, excerpt, chosen, backend, request.scratch, log)
 
 
 def _machine_of(
-    place: object,
-    format: str,
-    config: NodeConfig,
-    machine: str | None,
-    runs_code: bool,
-    stored: str = "",
+    request: _Request, config: NodeConfig, place: object, format: str, stored: str = ""
 ) -> Any:
     """Choose the state machine that reads the data's `format`, or raise if none is known.
 
@@ -211,14 +213,14 @@ def _machine_of(
     def formats_of(chosen: Any) -> list[str]:
         return NodeBuilder(config).state_machine(chosen).source().formats()
 
-    if machine is not None:
+    if (machine := request.machine) is not None:
         chosen = import_machine(machine)
         if format and format not in (readable := formats_of(chosen)):
             text = f"--machine {machine}: {place} has the format {format!r}"
             raise ConfigError(text + rename_advice(format, readable[0]))
         return chosen
     chosen = machine_for(format)
-    if chosen is not None and not (runs_code and data_name_in(format)):
+    if chosen is not None and not (request.runs_code and data_name_in(format)):
         return chosen
     configured = config.state_machine.backend
     for name in (configured if is_given(configured) else "", stored.partition(ON)[0]):
@@ -227,28 +229,21 @@ def _machine_of(
     raise MissingCodeError(place, format)
 
 
-def _on_copy(
-    data: Location,
-    config: NodeConfig,
-    scratch: Path,
-    machine: str | None,
-    runs_code: bool,
-    question: Question | None,
-) -> AbstractAsyncContextManager[Node] | Reached:
+def _on_copy(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
     """Answer from an excerpt of a directory or a backup, or return a temporary node on a copy.
 
     The data is read as by a restore, which takes no lock and changes nothing.
     """
-    stored = ""
+    data, scratch, stored = request.data, request.scratch, ""
     if data.kind is Kind.DIRECTORY:
         DataDirectory(data.path).refuse_moved()
         stored = stored_by(data.path)
     config = attrs.evolve(config, log=LogSection(), backup=BackupSection())
     with open_source(data, scratch) as source:
         present = range_of(source, None, None)
-        chosen = _machine_of(data, present.format, config, machine, runs_code, stored)
-        if question is not None and present.data_name is not None:
-            answer = _answer(question, present, chosen, config, scratch)
+        chosen = _machine_of(request, config, data, present.format, stored)
+        if request.question is not None and present.data_name is not None:
+            answer = _answer(request, config, present, chosen)
             if answer is not None:
                 return Reached("", is_copy=True, answer=answer)
         with progress_bar("reading") as advance:
@@ -256,14 +251,8 @@ def _on_copy(
     return temporary_node(config, chosen, filled=scratch / "copy")
 
 
-def _in_place(
-    data: Location,
-    config: NodeConfig,
-    use: Use,
-    machine: str | None,
-    runs_code: bool,
-    has_settings: bool,
-) -> AbstractAsyncContextManager[Node]:
+def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: bool) -> _NodeOrAnswer:
+    data, machine = request.data, request.machine
     path, command = data.path, click.get_current_context().command_path
     if use is Use.FOLLOW:
         raise ClientError(
@@ -288,9 +277,7 @@ def _in_place(
     if storage := stored.partition(ON)[2]:
         section = attrs.evolve(config.state_machine, storage=storage)
         config = attrs.evolve(config, state_machine=section)
-    return temporary_node_in_place(
-        config, _machine_of(data, format, config, machine, runs_code, stored)
-    )
+    return temporary_node_in_place(config, _machine_of(request, config, data, format, stored))
 
 
 def describe(target: Target, format: str) -> dict[str, Any]:
