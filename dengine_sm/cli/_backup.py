@@ -8,13 +8,17 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 import click
 
+from dengine_sm._admin.backup import backup_of_stopped, keep_backup_of
+from dengine_sm._admin.verify import Installer, check_backup, verify_continuous, verify_directory
+from dengine_sm._backup.reader import despite_expiry
 from dengine_sm._base.format_names import MachineKind, kind_of
 from dengine_sm._base.points_in_time import Moment, shown
+from dengine_sm._history.archive import open_backup
 from dengine_sm._locations.parsing import Kind, Location, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, run_async
@@ -39,9 +43,6 @@ from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageL
 from dengine_sm.files import storage_errors
 from dengine_sm.node import NodeBuilder
 from dengine_sm.node._state.formats import Finding
-
-if TYPE_CHECKING:
-    from dengine_sm._admin.verify import Installer
 
 
 @command("dengine-sm backup monday.tar", "dengine-sm backup monday.tar --target data/")
@@ -89,8 +90,6 @@ def fetch_backup(file: Path, machine: str | None, ask: Ask) -> None:
 
 
 async def _write_stopped(config: NodeConfig, ran: Any, path: Path) -> None:
-    from dengine_sm._admin.backup import backup_of_stopped
-
     async with aclosing(backup_of_stopped(config, ran)) as pieces:
         await write_backup(pieces, path)
 
@@ -112,9 +111,6 @@ def verify_backup(file: Path, installer: Installer | None = None) -> SnapshotMet
     Raises:
         SnapshotError: the backup is damaged.
     """
-    from dengine_sm._admin.verify import check_backup
-    from dengine_sm._history.archive import open_backup
-
     with open_backup(file, open_with_progress) as stream:
         return check_backup(stream, installer)
 
@@ -182,8 +178,6 @@ def verify(
     found. A directory has the answers of its last 262,144 entries. A shared log has one checksum
     for about a second of commands, so --since leaves out the rest of that second.
     """
-    from dengine_sm._admin.verify import verify_directory
-
     if replay:
         _verify_replay(target, branch, machine, since, as_json)
         return
@@ -244,8 +238,6 @@ def _verify_replay(
 
 
 def _installer(target: Target, machine: str | None) -> Installer | None:
-    from dengine_sm._admin.verify import Installer
-
     if (machine, target.backend, target.config_file) == (None, None, None):
         return None
     builder = NodeBuilder(attrs.evolve(target, location=Location(Kind.CONFIG, "")).config())
@@ -275,8 +267,6 @@ def _print_extent(installer: Installer | None, as_json: bool) -> None:
 def _verify_continuous(
     where: str | Path, branch: int | None, as_json: bool, installer: Installer | None
 ) -> None:
-    from dengine_sm._admin.verify import verify_continuous
-
     with progress_bar("verifying") as advance:
         found = verify_continuous(where, branch, advance, installer)
     for note in found.notes:
@@ -375,7 +365,6 @@ def restore(
     store logs a warning, which `--bump-revision 0` turns off.
     """
     from dengine_sm._admin.restore import restore as restore_from
-    from dengine_sm._history.archive import open_backup
 
     source = Target.of(text).require(Kind.DIRECTORY, Kind.LOG, Kind.BACKUP, Kind.ARCHIVE)
     source.data().require_data()
@@ -389,7 +378,6 @@ def restore(
         raise ConfigError(f"--take-over: {text}")
     data_dir = _destination(source, target, bump_revision)
     if source.kind is not Kind.ARCHIVE or until or timers:
-        from dengine_sm._backup.reader import despite_expiry
         from dengine_sm.cli._point_in_time import rewind
 
         facts, lines, format = despite_expiry(
@@ -456,8 +444,6 @@ def keep_backup(target: Target, where: str | None, as_json: bool) -> None:
     directories, and run this on the new one; from its next start on, it is the backup's only
     writer. Exit code 3 if the backup has a commit that the directory does not have.
     """
-    from dengine_sm._admin.backup import keep_backup_of
-
     shared = {Kind.LOG: "it has no continuous backup; use: dengine-sm backup FILE --target {0}"}
     (data := target.require(Kind.DIRECTORY, advice=shared).data()).require_data()
     name, index = keep_backup_of(data.path, target.config({"backup.target": where}).backup)

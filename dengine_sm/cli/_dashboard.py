@@ -14,7 +14,7 @@ import signal
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -29,9 +29,8 @@ from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Target, Use, json_option, machine_option, target_option
 from dengine_sm.config import is_loopback
 from dengine_sm.errors import ConfigError, DEngineError, ServerError
-
-if TYPE_CHECKING:
-    from dengine_sm.rpc._web import Answer
+from dengine_sm.rpc import Server, _unix
+from dengine_sm.rpc._web import Answer, url_query
 
 _VIEWS = re.compile(r"status|machine/(calls|tasks|fields(/[^/]*)?)")
 """The paths that the status page reads, and the only ones that the dashboard forwards.
@@ -123,7 +122,6 @@ class _Pages:
         self, method: str, path: str, headers: Mapping[str, str], body: bytes
     ) -> Answer:
         """Answer a request."""
-        from dengine_sm.rpc._web import url_query
         from dengine_sm.server._monitoring import status_page
 
         token, slash, view = path[1:].partition("/")
@@ -148,8 +146,6 @@ class _Pages:
 
         Each request connects anew, so that it reaches whichever process runs the node now.
         """
-        from dengine_sm.rpc import _unix
-
         if (socket := self.socket) is None:
             return 503, {"lost": "log", "message": self.obstacle}
         try:
@@ -194,7 +190,6 @@ class _Pages:
 async def _serve(
     pages: _Pages, listen: str, log: Target | None, machine: str | None, as_json: bool
 ) -> None:
-    from dengine_sm.rpc import Server
     from dengine_sm.server._access import refuse_foreign
 
     def announce() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import tzinfo
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import attrs
 import click
@@ -17,6 +17,7 @@ from dengine_sm._base import inputs
 from dengine_sm._base.json_text import dumps
 from dengine_sm._base.password_masking import masked_command, masked_urls
 from dengine_sm._base.points_in_time import Moment, shown
+from dengine_sm._history.source import OLDEST, LogRange
 from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._node_client import Ask
@@ -29,9 +30,6 @@ from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import change_in, unescape
 from dengine_sm.node._commands.session_table import SessionTable
 from dengine_sm.snapshots import sessions_in
-
-if TYPE_CHECKING:
-    from dengine_sm._history.source import LogRange
 
 Json: TypeAlias = dict[str, Any]
 Found: TypeAlias = tuple[int, int, Json]
@@ -143,8 +141,6 @@ def _note(text: str) -> None:
 
 def _before(since: Moment | None) -> Moment:
     """Return the moment just before `since`, whose state the first listed commit has changed."""
-    from dengine_sm._history.source import OLDEST
-
     if since is None:
         return OLDEST
     if since.time_ms is not None:

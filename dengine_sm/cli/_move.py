@@ -7,6 +7,7 @@ from tempfile import TemporaryDirectory
 
 import click
 
+from dengine_sm._admin.move import to_directory, to_log
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._backup import _write_stopped
@@ -75,8 +76,6 @@ def move(text: str, target: Target, machine: str | None, as_json: bool) -> None:
 def _to_log(
     data_dir: Path, config: NodeConfig, machine: str | None, scratch: Path
 ) -> tuple[dict[str, object], list[str]]:
-    from dengine_sm._admin.move import to_log
-
     def take() -> PublishedSnapshot:
         stopped = NodeConfig(
             NodeSection(data_dir=data_dir), state_machine=config.state_machine, log=LogSection()
@@ -97,8 +96,6 @@ def _to_log(
 def _to_directory(
     config: NodeConfig, data_dir: Path, scratch: Path
 ) -> tuple[dict[str, object], list[str]]:
-    from dengine_sm._admin.move import to_directory
-
     with progress_bar("moving") as advance:
         moved, name = to_directory(config, data_dir, scratch, advance)
     facts = {"from": name, "to": str(data_dir), "position": moved.last.index}

@@ -13,6 +13,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.format_names import application_format
 from dengine_sm._connect.target import Directory, history_in
+from dengine_sm._history.source import LogRange, NoHistoryError
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
@@ -33,7 +34,6 @@ from dengine_sm.cli._target import (
 from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
-    from dengine_sm._history.source import LogRange
     from dengine_sm.application._internal import Limits, Plan
     from dengine_sm.storage._rows import Rows
 
@@ -117,8 +117,6 @@ def _read(stack: ExitStack, ask: Ask, machine: str, data_name: str) -> tuple[Log
     Data that cannot be read in place is backed up by a node first. A node can read the log of any
     plugin, and its errors explain why a directory does not fit the class.
     """
-    from dengine_sm._history.source import NoHistoryError
-
     if ask.target.kind in (Kind.BACKUP, Kind.ARCHIVE):
         return stack.enter_context(read_range(ask.target, None, None))
     if ask.target.kind is not Kind.SERVERS:

@@ -16,10 +16,10 @@ from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ConfigError
+from dengine_sm.users import ROOT, User, Users, change_users, hash_password, hash_token
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
-    from dengine_sm.users import User, Users
 
 _KEPT_TOKENS = 2
 
@@ -28,7 +28,6 @@ _name = click.argument("name")
 
 def _change(ask: Ask, change: Callable[[Users], Users]) -> Users:
     """Apply `change` to the users of the target's cluster, and return the changed users."""
-    from dengine_sm.users import ROOT, change_users
 
     def checked(users: Users) -> Users:
         changed = change(users)
@@ -84,8 +83,6 @@ def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> No
     The given roles replace all that the user had. Without --role or --password, those stay as they
     are; tokens always do.
     """
-    from dengine_sm.users import User, hash_password
-
     if password and not inputs.one_line(password):
         raise click.UsageError("--password: expected more than a line end")
     hashed = hash_password(inputs.one_line(password)) if password else None
@@ -112,8 +109,6 @@ def token(name: str, ask: Ask) -> None:
 
     The one before it stays valid, older ones do not: run this twice to revoke a token.
     """
-    from dengine_sm.users import hash_token
-
     new = secrets.token_urlsafe(32)
 
     def change(users: Users) -> Users:
