@@ -14,7 +14,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import run_async
-from dengine_sm.cli._target import Function, Target, Use, target_option
+from dengine_sm.cli._target import Function, Target, Use, machine_option, target_option
 from dengine_sm.cli._types import InputFile, Seconds, file_name
 from dengine_sm.errors import ConfigError
 
@@ -100,14 +100,9 @@ def temporary_node_option(
     def keep(ctx: click.Context, _option: click.Parameter, machine: str | None) -> None:
         ctx.meta[_MACHINE_OPTION] = machine, runs_code
 
-    return click.option(
-        "--machine",
-        metavar="MODULE:CLASS",
-        expose_value=False,
-        callback=keep,
-        help="The class to run if no node on this computer has the data open."
-        + ("" if runs_code else f" {needed_by}"),
-    )
+    text = "The class to run if no node on this computer has the data open."
+    text += "" if runs_code else f" {needed_by}"
+    return machine_option(text, expose_value=False, callback=keep)
 
 
 def _file_option(name: str, help_text: str) -> Callable[[Function], Function]:

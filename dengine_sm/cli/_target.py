@@ -41,9 +41,9 @@ json_option = click.option(
 )
 
 
-def machine_option(help_text: str, *, required: bool = False) -> Callable[[Function], Function]:
-    """Add `--machine`."""
-    return click.option("--machine", metavar="MODULE:CLASS", required=required, help=help_text)
+def machine_option(help_text: str, **settings: Any) -> Callable[[Function], Function]:
+    """Add `--machine`; `settings` are passed on to `click.option`."""
+    return click.option("--machine", metavar="MODULE:CLASS", help=help_text, **settings)
 
 
 def config_option(help_text: str = "") -> Callable[[Function], Function]:
