@@ -49,6 +49,7 @@ DAMAGE = (ObjectMissingError, CorruptionError, SnapshotCorruptionError)
 _OUTLINE = ("branches/", "snapshots/")
 _RETRIES = 4
 _SHOWN_BRANCHES = 5
+_LEFT_OUT = "%s; the history before position %d is left out"
 
 logger = logging.getLogger("dengine_sm.backup")
 
@@ -245,9 +246,7 @@ class InContinuousBackup:
                     if block.last_id.index >= following.index:
                         break
             except LOST as exc:
-                logger.warning(
-                    "%s; the history before position %d is left out", exc, following.index
-                )
+                logger.warning(_LEFT_OUT, exc, following.index)
                 starts = starts[starts.index(following) :]
                 break
         while len(starts) > 1 and starts[1].index <= last:
@@ -256,9 +255,7 @@ class InContinuousBackup:
                 break
             except SnapshotCorruptionError as exc:
                 starts = starts[1:]
-                logger.warning(
-                    "%s; the history before position %d is left out", exc, starts[0].index
-                )
+                logger.warning(_LEFT_OUT, exc, starts[0].index)
         return starts
 
     def _manifest(self, start: LogId) -> layout.Manifest | None:

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import secrets
 import shutil
-import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -15,7 +14,6 @@ from typing import TypeVar
 
 import attrs
 
-from dengine_sm._backup.layout import list_branches
 from dengine_sm._backup.ownership import (
     Note,
     Seen,
@@ -26,9 +24,9 @@ from dengine_sm._backup.ownership import (
     write_note,
 )
 from dengine_sm._backup.protocols import BackupClock, RealClock, ShippedNode
-from dengine_sm._backup.retries import BRIEF_S, RetryingTarget
 from dengine_sm._backup.rounds import RETRY_S, Rounds
 from dengine_sm._backup.schedule import BRIEF_CLOSE_S, CLOSE_S, Schedule
+from dengine_sm._backup.takeover import has_backup
 from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import enforce, survey
 from dengine_sm._base import inputs
@@ -198,9 +196,9 @@ class Shipper:
 
     async def _refuse_lost_disk(self, note: Note) -> None:
         path = self._node.data_dir
-        cause = None
+        cause, has_objects = None, partial(has_backup, clock=self._clock)
         try:
-            seen = Seen(has_objects=await self._ask(self._has_objects, note, EMPTY_START_S))
+            seen = Seen(has_objects=await self._ask(has_objects, note, EMPTY_START_S))
         except (StorageError, TimeoutError) as exc:
             seen, cause = Seen(outage=str(exc) or f"{note.target} does not answer"), exc
         if (decision := decide(note, seen, empty_dir=path)).verdict is Verdict.REFUSE:
@@ -211,11 +209,6 @@ class Shipper:
             "pass create=False to connect, or set [node] require_data",
             *(path, note.target),
         )
-
-    def _has_objects(self, target: BackupTarget) -> bool:
-        pause = partial(self._clock.sleep, wake=threading.Event())
-        target = RetryingTarget(target, self._clock, lambda: BRIEF_S, pause)
-        return bool(list_branches(target, "branches/") or list_branches(target))
 
     async def start(self, format: str) -> None:
         """Start the backup's thread.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
+from threading import Event
 from typing import Any, NoReturn
 
 import attrs
@@ -18,7 +19,7 @@ from dengine_sm._backup import layout
 from dengine_sm._backup.catalog import LOST
 from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import Note, place_of, read_note, takeover_note, write_note
-from dengine_sm._backup.protocols import RealClock
+from dengine_sm._backup.protocols import BackupClock, RealClock
 from dengine_sm._backup.reader import ExpiredError, InContinuousBackup
 from dengine_sm._backup.retries import BRIEF_S, READ_S, RetryingTarget
 from dengine_sm._backup.targets import open_target
@@ -63,14 +64,17 @@ def saving_s(interval_s: float) -> float:
     return max(_SAVING_S, handover_s(interval_s))
 
 
-def has_backup(target: BackupTarget) -> bool:
+def has_backup(target: BackupTarget, clock: BackupClock | None = None) -> bool:
     """Tell whether a target has any object of a backup; raise if the target is out of reach."""
-    target = _retrying(target, BRIEF_S)
+    target = _retrying(target, BRIEF_S, clock)
     return bool(layout.list_branches(target, "branches/") or layout.list_branches(target))
 
 
-def _retrying(target: BackupTarget, patience_s: float) -> RetryingTarget:
-    return RetryingTarget(target, RealClock(), lambda: patience_s, time.sleep)
+def _retrying(
+    target: BackupTarget, patience_s: float, clock: BackupClock | None = None
+) -> RetryingTarget:
+    clock = clock or RealClock()
+    return RetryingTarget(target, clock, lambda: patience_s, partial(clock.sleep, wake=Event()))
 
 
 class Takeover:
