@@ -162,6 +162,8 @@ class LoopThread:
         The lock is reentrant, because the garbage collector may call `forget` at any point.
         """
         self._inbox: list[Callable[[], object]] = []
+        self.awaited: set[object] = set()
+        """The calls with a timeout that async callers await, also before this thread has them."""
         self._unsent: dict[object, list[Any]] = {}
         """The calls and answers that an event loop has gathered in its present iteration, to send
         them to another loop together.
@@ -265,10 +267,10 @@ class LoopThread:
             limit_s = limit_of(timeout_s, began_s) if timeout_s else -1
             if self.call_soon(call.start) and not running.acquire(timeout=limit_s):
                 raise too_late(timeout_s, writes)
-        except BaseException:  # also Ctrl-C
-            self.call_soon(call.cancel)
+            return self._result(call)
+        except BaseException as exc:  # also Ctrl-C
+            self._give_up(call, exc)
             raise
-        return self._result(call)
 
     async def run_async(
         self,
@@ -286,15 +288,27 @@ class LoopThread:
             limit_of(timeout_s, began_s), settle, [in_time], False
         )
         try:
+            if timer:
+                self.awaited.add(call)
             if not await in_time:
                 raise too_late(timeout_s, writes)
-        except BaseException:
-            self.call_soon(call.cancel)
+            return self._result(call)
+        except BaseException as exc:
+            self._give_up(call, exc)
             raise
         finally:
             if timer:
                 timer.cancel()
-        return self._result(call)
+                self.awaited.discard(call)
+
+    def _give_up(self, call: _Call[Any], error: BaseException) -> None:
+        """Cancel the coroutine of a caller that leaves with an error, unless it has ended."""
+        if call.task is None or not call.task.done():
+            self.call_soon(call.cancel)
+        self.note_failure(error)
+
+    def note_failure(self, error: BaseException) -> None:
+        """Learn of an error that a caller is about to raise; a subclass may extend its message."""
 
     def _after_turn(self, send: Callable[..., None], callers: object, item: object) -> None:
         """Queue an item, and pass all items of this iteration of the running loop to `send`.

@@ -15,7 +15,8 @@ import threading
 import time
 from contextlib import suppress
 from contextvars import Context
-from itertools import islice
+from itertools import filterfalse, islice
+from operator import attrgetter
 from typing import cast
 
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
@@ -186,7 +187,7 @@ class CommandQueue:
                     await self.open_sessions(node, len(lacking))
                     node = sender.route(calls)  # another process may have taken over meanwhile
             with self._lock:  # a caller that abandons its call must learn whether it was sent
-                calls[:] = [call for call in calls if not call.is_abandoned]
+                calls[:] = filterfalse(attrgetter("is_abandoned"), calls)
                 for call in calls:
                     call.may_have_run = True
             outcomes = await sender.send(node, [call.encoded() for call in calls]) if calls else []

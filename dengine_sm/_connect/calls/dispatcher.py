@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import queue
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from dengine_sm._base.loop_thread import LoopThread, limit_of, too_late
 from dengine_sm._connect.calls.call import Call
@@ -18,9 +18,9 @@ from dengine_sm._connect.calls.waiters import Deadlines
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError
 
-T = TypeVar("T")
-
 _INTERRUPTED_S = 3.0
+_POLL_S = 0.002
+"""A close polls for the end of the calls under way, because an event would slow every call."""
 _QUERY_SOCKETS = 32
 """This many queries use the command socket at a time. Further queries go through the router."""
 
@@ -64,11 +64,6 @@ class Dispatcher(LoopThread):
         path = router.queue.sender.socket_path
         self._command_socket = SocketPool(path, router.timeout_s, 1)
         self.query_sockets = SocketPool(path, router.timeout_s, _QUERY_SOCKETS)
-        self._awaited: set[object] = set()
-        """The coroutines with a timeout that async callers await.
-
-        `wait_for_calls` needs them, because the background thread may not have begun them yet.
-        """
         self.start()
         self.call_soon(router.start)
 
@@ -132,48 +127,11 @@ class Dispatcher(LoopThread):
             add_cause(error, self._directory)
         return error.with_traceback(None)
 
-    # Other calls
-
-    def run(
-        self,
-        work: Coroutine[Any, Any, T],
-        timeout_s: float | None = None,
-        writes: bool = False,
-        began_s: float | None = None,
-    ) -> T:
-        """Run a coroutine in the background thread, and block until it has a result.
-
-        If the log is out of reach, a `ClientError` is extended to name that cause.
-        """
-        try:
-            return super().run(work, timeout_s, writes, began_s)
-        except ClientError as exc:
-            add_cause(exc, self._directory)
-            raise
-        except KeyboardInterrupt:
+    def note_failure(self, error: BaseException) -> None:
+        """Name an unreachable log in a caller's error, or note that the caller was interrupted."""
+        add_cause(error, self._directory)
+        if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
             self.note_interrupt()
-            raise
-
-    async def run_async(
-        self,
-        work: Coroutine[Any, Any, T],
-        timeout_s: float | None = None,
-        writes: bool = False,
-        began_s: float | None = None,
-    ) -> T:
-        """Await a coroutine in the background thread; see `run`."""
-        try:
-            if timeout_s:
-                self._awaited.add(work)
-            return await super().run_async(work, timeout_s, writes, began_s)
-        except ClientError as exc:
-            add_cause(exc, self._directory)
-            raise
-        except asyncio.CancelledError:
-            self.note_interrupt()
-            raise
-        finally:
-            self._awaited.discard(work)
 
     def note_interrupt(self) -> None:
         """Note that a caller was interrupted while the node starts, so a close may abandon that."""
@@ -192,11 +150,11 @@ class Dispatcher(LoopThread):
 
     def wait_for_calls(self, may_succeed: Callable[[], bool]) -> None:
         """Wait until the calls under way have ended, for as long as they may still succeed."""
-
-        def has_calls() -> bool:
-            return bool(self._awaited) or self.router.has_calls or self._has_direct_calls()
-
-        _wait_while(lambda: has_calls() and may_succeed(), self._limit_s)
+        end_s = time.monotonic() + self._limit_s
+        while self.awaited or self.router.has_calls or self._has_direct_calls():
+            if time.monotonic() > end_s or not may_succeed():
+                return
+            time.sleep(_POLL_S)
 
     def close(self) -> None:
         """Let the calls under way finish; then close the router, and end the thread."""
@@ -220,7 +178,9 @@ class Dispatcher(LoopThread):
         return _INTERRUPTED_S if worker.is_start_interrupted else None
 
     def _finish_direct_calls(self) -> None:
-        _wait_while(self._has_direct_calls, FINISH_S)
+        end_s = time.monotonic() + FINISH_S
+        while self._has_direct_calls() and time.monotonic() < end_s:
+            time.sleep(_POLL_S)
 
     def _has_direct_calls(self) -> bool:
         """Tell whether a call is under way that bypasses the background thread.
@@ -228,9 +188,3 @@ class Dispatcher(LoopThread):
         The router does not know such calls, so a close waits for them before it closes the router.
         """
         return self._command_socket.is_in_use or self.query_sockets.is_in_use
-
-
-def _wait_while(condition: Callable[[], bool], limit_s: float) -> None:
-    end_s = time.monotonic() + limit_s
-    while condition() and time.monotonic() < end_s:  # an event would slow every call
-        time.sleep(0.002)
