@@ -19,7 +19,7 @@ from support.variants import usually
 
 from dengine_sm import ClientError, CommandFailed, connect
 from dengine_sm._connect.calls.command_socket import CommandClient
-from dengine_sm.application._hosted.connect import call_server, dispatcher, query_thread, router
+from dengine_sm.application._hosted.connect import call_server, query_thread, router
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.node._internal import core_of
 
@@ -171,7 +171,7 @@ def test_a_slow_query_times_out_once_and_its_answer_reaches_no_other(
 
 
 def test_a_close_ends_a_query_that_does_not_finish(primary, tmp_path, gate, monkeypatch):
-    monkeypatch.setattr(dispatcher, "FINISH_S", 0)
+    monkeypatch.setattr("dengine_sm._connect.calls.dispatcher.FINISH_S", 0)
     NAMES["began"] = began = threading.Event()
     worker = connect(SITE, tmp_path, local_queries=False, timeout_s=60)
     show(worker, "0")

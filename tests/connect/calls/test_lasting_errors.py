@@ -120,10 +120,12 @@ class Echo(SimpleStateMachine):
     def load(self, path): pass
 
 with connect(Echo, sys.argv[1], host=not sys.argv[2:], timeout_s=3) as echo:
-    if node := echo._dispatcher().worker.node:
+    dispatcher = echo._dispatcher()
+    state = getattr(dispatcher, "worker", None) or dispatcher.hosting  # its name up to 0.7.0
+    if node := state.node:
         (refusal := CommitLogError("the cause")).is_lasting = True
         core_of(node).proposer.refuse(refusal)
-        print(echo._dispatcher().worker.directory.socket, flush=True)
+        print(state.directory.socket, flush=True)
         sys.stdin.read()
     else:
         for one in echo, connect(Echo, f"unix:{sys.argv[2]}", timeout_s=3):
