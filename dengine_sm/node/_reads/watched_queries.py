@@ -26,11 +26,11 @@ from dengine_sm.node._reads.reads import Reads, answer_of
 Answer: TypeAlias = bytes | str
 """The machine's answer, or the text of its `QueryError`."""
 
-_VISIT_S = 0.01
+_BATCH_S = 0.01
 """How long one batch of watched queries may go on beginning queries, before commands get their
 turn.
 """
-_MOST_VISITS = 128
+_MOST_BATCHES = 128
 """The most batches of watched queries that run at once, if the machine allows concurrent queries.
 It is limited because other queries need threads too.
 """
@@ -66,7 +66,7 @@ class WatchedQueries:
         self._index = -1
         """The highest log index that a query which begins now is known to see."""
         self._following: asyncio.Task[None] | None = None
-        self._visiting: set[asyncio.Task[None]] = set()
+        self._batch_tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._is_stuck = False
         """Whether no query has been answered since `_timer` was set, which means that the running
@@ -120,43 +120,43 @@ class WatchedQueries:
                     self._ask(query)
         except DEngineError as exc:
             settle([one.changed for each in self._waiting.values() for one in each], exc)
-            while self._visiting:
-                self._visiting.pop().cancel()
+            while self._batch_tasks:
+                self._batch_tasks.pop().cancel()
             self._end_timer()
 
     def _ask(self, query: bytes) -> None:
         if query not in self._asked:
             self._asked[query] = self._index, self._waiting[query].copy()
             self._due[query] = None
-            if not self._visiting:
-                self._add_visitor()
+            if not self._batch_tasks:
+                self._add_batch_task()
 
-    def _add_visitor(self) -> None:
-        self._visiting.add(asyncio.create_task(self._visit_while_due()))
+    def _add_batch_task(self) -> None:
+        self._batch_tasks.add(asyncio.create_task(self._run_batches()))
 
-    async def _visit_while_due(self) -> None:
+    async def _run_batches(self) -> None:
         try:
             while self._due:
                 try:
                     if self._timer is None and not has_thread(self._running().handle_query):
                         self._set_timer()
-                    await self._reads.run_queries(ReadConsistency.EVENTUAL, self._visit)
+                    await self._reads.run_queries(ReadConsistency.EVENTUAL, self._run_batch)
                 except Exception:
                     while (query := self._take()) is not None:
                         self._answered.append((query, None))
                 self._deliver()
         finally:
-            self._visiting -= {asyncio.current_task()}
+            self._batch_tasks -= {asyncio.current_task()}
             self._end_timer()
 
     def _end_timer(self) -> None:
-        if self._timer is not None and not self._visiting:
+        if self._timer is not None and not self._batch_tasks:
             self._timer.cancel()
             self._timer = None
 
     def _set_timer(self) -> None:
         self._is_stuck = True
-        self._timer = asyncio.get_running_loop().call_later(2 * _VISIT_S, self._pass_slow_queries)
+        self._timer = asyncio.get_running_loop().call_later(2 * _BATCH_S, self._pass_slow_queries)
 
     def _pass_slow_queries(self) -> None:
         """Deliver the finished answers and start more batches, to get past a slow query.
@@ -166,9 +166,9 @@ class WatchedQueries:
         self._deliver()
         # If no query was answered, the number of batches doubles, to get past many slow queries
         # soon. Many quick queries would gain nothing from more threads.
-        wanted = len(self._visiting) if self._is_stuck else 1
-        for _ in range(min(wanted, len(self._due), _MOST_VISITS - len(self._visiting))):
-            self._add_visitor()
+        wanted = len(self._batch_tasks) if self._is_stuck else 1
+        for _ in range(min(wanted, len(self._due), _MOST_BATCHES - len(self._batch_tasks))):
+            self._add_batch_task()
         self._set_timer()
 
     def _take(self) -> bytes | None:
@@ -178,9 +178,9 @@ class WatchedQueries:
         except KeyError:
             return None
 
-    def _visit(self, can: Capabilities) -> None:
+    def _run_batch(self, can: Capabilities) -> None:
         """Ask the machine one batch of the due queries; this runs in a thread that may call it."""
-        end_s = time.monotonic() + _VISIT_S
+        end_s = time.monotonic() + _BATCH_S
         while (query := self._take()) is not None:
             try:
                 # The query may have become due after a new state has replaced this one.

@@ -37,7 +37,7 @@ class Rig:
         return [self.watched.answers(one) for one in queries]
 
     def has_asked_all(self):
-        return self.watched._index == self.node.last_applied.index and not self.watched._visiting
+        return self.watched._index == self.node.last_applied.index and not self.watched._batch_tasks
 
 
 @pytest.fixture(params=["simple", "full"])
@@ -68,18 +68,18 @@ def next_of(watches):
     return asyncio.gather(*map(anext, watches), return_exceptions=True)
 
 
-async def test_a_commit_costs_one_visit_that_asks_equal_queries_once(rig, monkeypatch):
-    monkeypatch.setattr(_watched_queries, "_VISIT_S", 600)
+async def test_a_commit_costs_one_batch_that_asks_equal_queries_once(rig, monkeypatch):
+    monkeypatch.setattr(_watched_queries, "_BATCH_S", 600)
     queries = [b"%d" % number for number in range(50)]
     unread, *watches = rig.watch(b"unread", *queries, *queries)
     assert await next_of([unread, *watches]) == [b"0"] * 101
-    changes, visit = next_of(watches), rig.watched._visit
-    rig.watched._visit = lambda can: rig.calls.append("visit") or visit(can)
+    changes, run_batch = next_of(watches), rig.watched._run_batch
+    rig.watched._run_batch = lambda can: rig.calls.append("batch") or run_batch(can)
 
     await rig.node.propose(b"add 0")
     await until_async(rig.has_asked_all)
 
-    assert rig.calls[rig.calls.index("visit") + 1 :] == queries
+    assert rig.calls[rig.calls.index("batch") + 1 :] == queries
     await rig.node.propose(b"add 1")
     assert await changes == [b"1"] * 100
     await rig.node.propose(b"add 1")
@@ -132,7 +132,7 @@ async def test_a_slow_query_delays_no_other_and_misses_no_commit(rig):
 @pytest.mark.parametrize("rig", ["full"], indirect=True)
 async def test_a_watch_passes_many_slow_queries_in_few_steps(rig):
     steps, step = [], rig.watched._pass_slow_queries
-    rig.watched._pass_slow_queries = lambda: steps.append(len(rig.watched._visiting)) or step()
+    rig.watched._pass_slow_queries = lambda: steps.append(len(rig.watched._batch_tasks)) or step()
     slow = next_of(rig.watch(*(b"slow %d" % number for number in range(60))))
     quick = next_of(rig.watch(b"quick"))
 
@@ -147,7 +147,7 @@ async def test_a_watch_passes_many_slow_queries_in_few_steps(rig):
 @pytest.mark.parametrize("rig", ["full"], indirect=True)
 async def test_slow_watched_queries_leave_threads_to_other_queries(rig):
     slow = next_of(rig.watch(*(b"slow %d" % number for number in range(300))))
-    await until_async(lambda: len(rig.calls) >= _watched_queries._MOST_VISITS)
+    await until_async(lambda: len(rig.calls) >= _watched_queries._MOST_BATCHES)
 
     assert await rig.node.query_bytes(b"quick") == b"0"
     rig.gate.set()
@@ -156,7 +156,7 @@ async def test_slow_watched_queries_leave_threads_to_other_queries(rig):
 
 @only_simple
 async def test_a_command_gets_its_turn_between_slow_queries(rig, monkeypatch):
-    monkeypatch.setattr(_watched_queries, "_VISIT_S", 0)
+    monkeypatch.setattr(_watched_queries, "_BATCH_S", 0)
     answers = next_of(rig.watch(b"slow 1", b"slow 2"))
     await until_async(lambda: rig.calls)
     command = asyncio.create_task(rig.node.propose(b"add 1"))
