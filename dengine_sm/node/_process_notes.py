@@ -118,7 +118,7 @@ class GaveWayNote(_Note):
         return _notes(self._data_dir, self._prefix)
 
 
-def replica_warnings(data_dir: Path) -> list[str]:
+def read_cache_warnings(data_dir: Path) -> list[str]:
     """Return the warnings that the live processes of a directory show about their read caches."""
     return _notes(data_dir, _READ_CACHE)
 

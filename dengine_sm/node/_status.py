@@ -18,7 +18,7 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.node import _readiness
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
-from dengine_sm.node._process_notes import replica_warnings, with_live_checks, with_local_checks
+from dengine_sm.node._process_notes import read_cache_warnings, with_live_checks, with_local_checks
 
 
 class _Counted:
@@ -154,7 +154,7 @@ class StatusMethods:
         path = self._core.directory.path
         live = await self._core.members() if "deploy_progress" in described else ()
         described = with_local_checks(with_live_checks(described, live), path)
-        warnings = replica_warnings(path)
+        warnings = read_cache_warnings(path)
         return {**described, "replica_warnings": warnings} if warnings else described
 
     async def wait_ready(self) -> None:

@@ -14,7 +14,7 @@ from support.etcd import run_etcd
 from dengine_sm import Machine, command, connect, query
 from dengine_sm._connect.election import loaded_code
 from dengine_sm.application._hosted.connect import local_reads, read_cache
-from dengine_sm.node._process_notes import replica_warnings
+from dengine_sm.node._process_notes import read_cache_warnings
 
 pytestmark = pytest.mark.slow
 
@@ -152,7 +152,7 @@ def test_the_warning_of_a_dead_process_is_removed(tmp_path):
     (tmp_path / ".connect").mkdir()
     (left := tmp_path / ".connect" / "replica-1-00").write_text("process 1: too large")
 
-    assert (replica_warnings(tmp_path), left.exists()) == ([], False)
+    assert (read_cache_warnings(tmp_path), left.exists()) == ([], False)
 
 
 def test_a_snapshot_that_is_too_large_is_not_loaded(tmp_path, monkeypatch):
