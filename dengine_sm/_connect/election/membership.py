@@ -44,7 +44,7 @@ class Member(NamedTuple):
     """The version and the schema's digest of the process's class; None for a client."""
     indexes: Declarations
     has_commanded: bool
-    rank: Any = None
+    recency: Any = None
     """The class's version and the time when the code was loaded; a newer process has a higher pair.
 
     For a process of 0.3.0, this field and all later fields are None.
@@ -80,12 +80,12 @@ class Membership:
         code = None if own.is_client else own.code
         self._path = directory.socket.with_name(f"{_PREFIX}{os.getpid()}-{os.urandom(4).hex()}")
         self._code, self._schedules = [machine.version, machine.schema], machine.schedules
-        self._rank = [machine.version, code.loaded_ns if code else 0]
+        self._recency = [machine.version, code.loaded_ns if code else 0]
         self.process = Process(own.code.modules, machine.programs, bool(directory.host))
         """The facts that decide whether this process is the service, as they were at its start."""
         described = [*attrs.astuple(self.process, recurse=False)[:3], is_daemonic()]
         retention = directory.history and attrs.astuple(directory.history)
-        settings = json.dumps([self._rank, self._schedules, retention, described])
+        settings = json.dumps([self._recency, self._schedules, retention, described])
         declared = [("", settings, False), *sorted(machine.indexes)]
         self._text = json.dumps([self._code, declared] if code else [None, []]).encode()
         self._file: io.FileIO | None = None
@@ -198,7 +198,7 @@ class Membership:
         return any(
             all(differences(code, process.code) for code in (self.process.code, other))
             for one in self._live()
-            if (process := one.process) and one.has_commanded and one.rank[1] > since_ns
+            if (process := one.process) and one.has_commanded and one.recency[1] > since_ns
         )
 
     def has_lower_version(self) -> bool:
@@ -221,15 +221,17 @@ class Membership:
         kept, ended = set[str](), stored.keys() - self._schedules.keys()
         for one in self._counting():
             kept |= ended if one.schedules is None else ended & one.schedules.keys()
-            if one.schedules and one.rank > self._rank:
+            if one.schedules and one.recency > self._recency:
                 kept |= {name for name, _ in stored.items() & one.schedules.items()}
         return kept
 
     def retentions(self, *, only_newer: bool = False) -> list[HistorySection]:
         """Return the retentions that the live processes declare."""
-        least = self._rank if only_newer else []
+        least = self._recency if only_newer else []
         return [
-            HistorySection(*one.history) for one in self._live() if one.history and one.rank > least
+            HistorySection(*one.history)
+            for one in self._live()
+            if one.history and one.recency > least
         ]
 
     def declarations(self) -> Declarations:
