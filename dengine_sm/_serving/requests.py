@@ -1,10 +1,9 @@
-"""The rights and the consistency of a request, for the handlers of all services."""
+"""The rights of a request, for the handlers of all services."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from typing import Any
 
-from dengine_sm.contract import ReadConsistency
 from dengine_sm.users import Right
 
 check_again: ContextVar[Callable[[], Awaitable[None] | None]] = ContextVar(
@@ -19,8 +18,3 @@ They may wait so long for their turn that the user's rights have changed meanwhi
 def no_rights(_: Any) -> Iterable[Right]:
     """Return no rights, for a call that every logged-in user may make."""
     return []
-
-
-def consistency_of(is_serializable: bool) -> ReadConsistency:
-    """Return the consistency of a read, given whether it may be stale."""
-    return ReadConsistency.EVENTUAL if is_serializable else ReadConsistency.LINEARIZABLE

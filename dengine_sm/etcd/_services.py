@@ -17,7 +17,6 @@ import attrs
 from google.protobuf.text_format import MessageToString
 
 from dengine_sm._serving.quota import number_of
-from dengine_sm._serving.requests import consistency_of
 from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.etcd._auth import Auth, Logins
 from dengine_sm.etcd._errors import error, rejection
@@ -55,6 +54,7 @@ from dengine_sm.kv._commands import encode_put
 from dengine_sm.kv._reads import operations_in
 from dengine_sm.kv._results import LEASE_NOT_FOUND, TOO_LARGE, Answer
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._reads.reads import consistency_for
 from dengine_sm.rpc import Later, RpcError, Status
 
 VERSION = "3.7.0"
@@ -109,7 +109,7 @@ class Etcd(Recipes, Auth):
     def Range(self, request: Any) -> Any:
         """Read keys. A request for one key without options takes a fast path without a task."""
         key, is_eventual = request.key, request.serializable
-        consistency = consistency_of(is_eventual)
+        consistency = consistency_for(is_eventual)
         if key and len(request.ListFields()) == 1 + is_eventual:
             found = self._node.entry_at_once(key, consistency)
             if found is not None:
@@ -161,7 +161,7 @@ class Etcd(Recipes, Auth):
     async def RangeStream(self, call: Any) -> None:
         """Send a range of any size in chunks, all as of one revision."""
         request = await anext(call, pb.RangeRequest())
-        wanted, consistency = streamed_range_of(request), consistency_of(request.serializable)
+        wanted, consistency = streamed_range_of(request), consistency_for(request.serializable)
         count, more = 0, False
         if wanted.count_only:
             page = await self._node.range(wanted, consistency=consistency)
@@ -255,7 +255,7 @@ class Etcd(Recipes, Auth):
             operations = [*request.success, *request.failure]
             is_eventual = {one.request_range.serializable for one in operations} == {True}
             with suppress(NotImplementedError):
-                return await self._read_transaction(transaction, consistency_of(is_eventual))
+                return await self._read_transaction(transaction, consistency_for(is_eventual))
         try:
             answer = decode_answer(await self._store.execute(transaction))
         except RpcError as exc:

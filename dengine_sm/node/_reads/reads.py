@@ -57,7 +57,7 @@ class Asked(NamedTuple):
 
 
 def consistency_for(may_be_stale: bool) -> ReadConsistency:
-    """Return `EVENTUAL` for a query that may skip the read barrier, else `LINEARIZABLE`."""
+    """Return `EVENTUAL` for a read that may skip the read barrier, else `LINEARIZABLE`."""
     return ReadConsistency.EVENTUAL if may_be_stale else ReadConsistency.LINEARIZABLE
 
 
