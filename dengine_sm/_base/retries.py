@@ -48,8 +48,8 @@ class Backoff:
         await sleep(random.uniform(0, seconds) if self._jitter else seconds, wake)  # noqa: S311
 
 
-async def sleep(seconds: float, wake: asyncio.Event | None) -> None:
-    """Wait until the time is over or `wake` is set."""
+async def sleep(seconds: float | None, wake: asyncio.Event | None) -> None:
+    """Wait until the time is over or `wake` is set; None as `seconds` sets no limit."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await (wake or asyncio.Event()).wait()

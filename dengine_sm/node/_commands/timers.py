@@ -6,9 +6,9 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 
 from dengine_sm._base.clock import LogClock
+from dengine_sm._base.retries import sleep
 from dengine_sm.errors import DEngineError
 from dengine_sm.node._commands.applier import Applier
 
@@ -65,6 +65,4 @@ async def run_timer(applier: Applier, propose: Propose, clock: LogClock) -> None
                 await asyncio.sleep(_RETRY_S)
             continue
         applier.has_earlier_deadline.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None if remaining_s == math.inf else remaining_s):
-                await applier.has_earlier_deadline.wait()
+        await sleep(None if remaining_s == math.inf else remaining_s, applier.has_earlier_deadline)

@@ -19,6 +19,7 @@ from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.format_names import application_format
 from dengine_sm._base.loop_thread import LoopThread
+from dengine_sm._base.retries import sleep
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import in_thread
@@ -99,9 +100,7 @@ class LogFollower:
 
     async def _change(self) -> None:
         if self._watched == self._place:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_WATCH_S):
-                    await self._progress.wait()
+            await sleep(_WATCH_S, self._progress)
         self._watched = self._place
 
     async def _barrier(self, began_s: float) -> None:
