@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import DEngineError, NotRunningError
 
 running_loop = asyncio._get_running_loop
 """Returns the running event loop, or None. It also returns None in a child process that was forked
@@ -41,6 +41,19 @@ def settle(futures: Iterable[asyncio.Future[Any]], outcome: object) -> None:
             future.set_exception(outcome)
         else:
             future.set_result(outcome)
+
+
+async def wait_shielded(task: asyncio.Future[Any], why_cancelled: str) -> None:
+    """Wait for a task that goes on if the caller is cancelled, and raise the task's error.
+
+    If the task itself is cancelled, raise `NotRunningError` with the text `why_cancelled`.
+    """
+    # Otherwise asyncio logs an error that no caller has waited for.
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    await asyncio.wait([task])
+    if task.cancelled():
+        raise NotRunningError(why_cancelled)
+    task.result()
 
 
 async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:

@@ -6,12 +6,12 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.loop_guard import cancel_all, wait_shielded
 from dengine_sm._base.progress import WaitLog
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.threads import in_thread
 from dengine_sm._base.ticks import until_tick
-from dengine_sm.errors import CommitLogError, NotRunningError
+from dengine_sm.errors import CommitLogError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._header_keeper import HeaderKeeper
@@ -185,14 +185,9 @@ class Membership:
 
         Callers share one roll call. It goes on if they are cancelled, and its answers stay valid.
         """
-        if (calling := self._calling) is None or calling.done():
-            self._calling = calling = asyncio.create_task(self._call_roll())
-            # Otherwise asyncio logs an error that no caller has waited for.
-            calling.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.wait([calling])
-        if calling.cancelled():
-            raise NotRunningError(f"{self._client.store.name} was closed")
-        calling.result()
+        if self._calling is None or self._calling.done():
+            self._calling = asyncio.create_task(self._call_roll())
+        await wait_shielded(self._calling, f"{self._client.store.name} was closed")
 
     async def _silent(self) -> set[str]:
         members = {one.name for one in await self._client.members()}

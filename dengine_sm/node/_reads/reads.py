@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from dengine_sm._base.clock import PRESENT, LogClock
-from dengine_sm._base.loop_guard import require_loop, running_loop, settle
+from dengine_sm._base.loop_guard import require_loop, running_loop, settle, wait_shielded
 from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._capabilities import Capabilities
@@ -163,15 +163,10 @@ class Reads:
         Concurrent callers share one request.
         """
         assert self._shared is not None
-        if (pinging := self._pinging) is None or pinging.done():
+        if self._pinging is None or self._pinging.done():
             request = (attribute(self._shared, "ping") or self._shared.read_barrier)()
-            self._pinging = pinging = asyncio.ensure_future(request)
-            # Otherwise asyncio logs an error that no caller has waited for.
-            pinging.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.wait([pinging])
-        if pinging.cancelled():
-            raise NotRunningError("the node was stopped")
-        pinging.result()
+            self._pinging = asyncio.ensure_future(request)
+        await wait_shielded(self._pinging, "the node was stopped")
 
     async def barrier(self) -> None:
         """Return when every command that was acknowledged before this call is applied."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import attrs
 
+from dengine_sm._base.loop_guard import wait_shielded
 from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import StateMachine, Survives
 from dengine_sm.entries import EntryBlock
@@ -60,13 +61,8 @@ class Defragmenter:
             await asyncio.wait([self._task])
         if self._manager.machine is None:
             raise NotRunningError("the node was stopped; the state was not defragmented")
-        task = self._task = asyncio.create_task(self._defragment(take_snapshot))
-        # The caller may be cancelled, and asyncio would then log the task's error as unretrieved.
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())
-        await asyncio.wait([task])
-        if task.cancelled():
-            raise NotRunningError("the node was stopped; the state was not defragmented")
-        task.result()
+        self._task = asyncio.create_task(self._defragment(take_snapshot))
+        await wait_shielded(self._task, "the node was stopped; the state was not defragmented")
 
     async def _defragment(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
         source, before = self._manager.source, self._manager.state_bytes()
