@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import accumulate
 from typing import Any
@@ -71,21 +71,17 @@ def _parameter(type_: Type, text: str) -> Any:
 def _bound(
     call: Operation[Any, Any, Any], sent: Mapping[str, Any], read: Callable[[Type, Any], Any]
 ) -> list[Any]:
-    _check_names(call, sent)
-    return read_arguments(call, sent, read)
-
-
-def _check_names(call: Operation[Any, Any, Any], given: Collection[str]) -> None:
     problems = [
         f"{name} is missing"
         for name, one in call.signature.parameters.items()
-        if name not in given and one.default is one.empty
+        if name not in sent and one.default is one.empty
     ]
-    if unknown := [name for name in given if name not in call.arguments]:
+    if unknown := [name for name in sent if name not in call.arguments]:
         expected = ", ".join(call.arguments) or "none"
         problems.append(f"unknown arguments {unknown[:5]!r:.200}: expected {expected}")
     if problems:
         raise TypeError("; ".join(problems))
+    return read_arguments(call, sent, read)
 
 
 def _parse(data: bytes) -> Any:
