@@ -12,7 +12,6 @@ import logging
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
-from functools import partial
 
 from dengine_sm._base.ticks import until_tick
 from dengine_sm.log._answer_comparison import AnswerComparison, Told
@@ -166,9 +165,8 @@ class AnswerExchange:
                 return True
             tail = await client.tail(Place(decoder.position.sequence))
             while decoder.position.sequence < tail and decoder.answered_to < index:
-                read = partial(client.read, Place(decoder.position.sequence))
                 # The records only update the decoder, because the applier has stopped.
-                decoder.read(await client.retry.call("read the log", read))
+                decoder.read(await client.read_retrying(Place(decoder.position.sequence)))
             seen |= others
             serving = {
                 one for one, duty in decoder.duties.items() if duty.activity != Activity.STOPS

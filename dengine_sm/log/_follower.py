@@ -5,7 +5,6 @@ import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.contract import SnapshotMetadata
@@ -135,7 +134,7 @@ class Follower:
         client, term = self._client, self._client.identity.created_s
         if all(one.origin.term == term and one.position.sequence for one in self.published):
             with suppress(PurgedError):
-                await client.retry.call("read the log", partial(client.read, Place()))
+                await client.read_retrying(Place())
                 self._reaches_beginning = True
         return self._reaches_beginning
 

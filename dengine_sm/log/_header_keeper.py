@@ -3,7 +3,6 @@
 `_header.py` has the rules, which tools without a node apply too.
 """
 
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,7 @@ from dengine_sm.log._follower import Follower
 from dengine_sm.log._records import Header, Origin, Position, header_in, pack_header
 from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.store import Place, Record
+from dengine_sm.log.store import Place
 
 
 class HeaderKeeper:
@@ -32,6 +31,7 @@ class HeaderKeeper:
     async def enter(self, machine: _header.MachineDescription) -> None:
         """Read the published snapshots and check the header; append one if there is none."""
         client, store = self._client, self._client.store
+        read = partial(client.read_retrying, may_be_long=True)
         while True:
             self._follower.published = published = await client.manifest.published()
             start = published[0].position.sequence if published else None
@@ -40,7 +40,7 @@ class HeaderKeeper:
                 return  # the node refuses that snapshot, and leaves the log unchanged
             tail = await client.tail(Place())
             try:
-                found = await _header.find_header(self._read, start, tail)
+                found = await _header.find_header(read, start, tail)
                 if not published and await client.manifest.published():
                     continue  # a seed has just finished
                 if found.header or not (machine.may_create or client.metadata.identity):
@@ -56,10 +56,6 @@ class HeaderKeeper:
             except PurgedError:
                 if published == await client.manifest.published():
                     return  # `follow` reports the loss
-
-    async def _read(self, after: Place) -> Sequence[Record]:
-        read = partial(self._client.read, after)
-        return await self._client.retry.call("read the log", read, may_be_long=True)
 
     async def repeat(self, position: Position, format: str) -> None:
         """Append the header again, unless the log already has a header after `position`.

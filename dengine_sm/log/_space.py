@@ -217,7 +217,7 @@ class StoreSpace:
         with suppress(StoreFullError):
             tail = await client.retry.call("find the log's end", partial(client.store.tail, place))
         while empty_reads < _EMPTY_READS if tail is None else place.position < tail:
-            records = await client.retry.call("read the log", partial(client.read, place))
+            records = await client.read_retrying(place)
             empty_reads = 0 if records else empty_reads + 1
             place = Place(*records[-1][:2]) if records else place
             found = max([found, *map(retention_in, records)])

@@ -112,6 +112,11 @@ class StoreClient:
             self._read_limit_s *= 2
             raise StoreUnavailableError("a read got no answer") from exc
 
+    async def read_retrying(self, after: Place, *, may_be_long: bool = False) -> Sequence[Record]:
+        """Call `read`, and try again while the store is unavailable; see `RetryPolicy.call`."""
+        read = partial(self.read, after)
+        return await self.retry.call("read the log", read, may_be_long=may_be_long)
+
     async def tail(self, after: Place) -> int:
         """Return the position of the newest record."""
         return await self.call("find the end of the log", partial(self.store.tail, after))
