@@ -102,7 +102,7 @@ class SnapshotManifest:
         """Delete the records and snapshots before `oldest`, even if the store refuses writes."""
         with suppress(StoreFullError):
             await self._end_at(oldest)
-        await self._call("purge the log", partial(self._store.trim, oldest.position.sequence))
+        await self.trim_records(oldest)
         await self._trim_blobs(oldest)
         with suppress(StoreFullError):  # `forget_deleted` then shortens the manifest later
             await self._end_at(oldest)
@@ -141,6 +141,10 @@ class SnapshotManifest:
                 return sum([len(chunk) async for chunk in chunks])
 
         return await self._call("download a snapshot", count, may_be_long=True)
+
+    async def trim_records(self, published: Published) -> None:
+        """Delete the records that a snapshot covers."""
+        await self._call("purge the log", partial(self._store.trim, published.position.sequence))
 
     async def _trim_blobs(self, oldest: Published) -> None:
         await self._call("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))

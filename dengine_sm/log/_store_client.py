@@ -12,7 +12,7 @@ from dengine_sm.errors import DataLossError
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._outage import Outage
 from dengine_sm.log._retry import RetryPolicy
-from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
+from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.store import (
     Identity,
     LogStore,
@@ -124,8 +124,3 @@ class StoreClient:
     async def members(self) -> Sequence[Member]:
         """Return the live nodes, this one too."""
         return await self.call("find the other nodes", self.store.members)
-
-    async def trim(self, published: Published) -> None:
-        """Delete the records that a snapshot covers."""
-        trim = partial(self.store.trim, published.position.sequence)
-        await self.retry.call("purge the log", trim)
