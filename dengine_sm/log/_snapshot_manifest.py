@@ -92,8 +92,7 @@ class SnapshotManifest:
         """Delete the snapshots that are no longer retained, and return the others."""
         published, version = await self._read()
         while (count := self.retained(published)) < len(published):
-            swap = partial(self._store.swap_manifest, _pack(published[:count]), version)
-            await self._call("delete old snapshots", swap)
+            await self._swap("delete old snapshots", _pack(published[:count]), version)
             published, version = await self._read()
             await self._trim_blobs(published[-1])
         return published
@@ -130,8 +129,7 @@ class SnapshotManifest:
             kept = [one for one in published if one.position.sequence >= oldest.position.sequence]
             if kept == published:
                 return kept
-            swap = partial(self._store.swap_manifest, _pack(kept), version)
-            await self._call("delete old snapshots", swap)
+            await self._swap("delete old snapshots", _pack(kept), version)
 
     async def size_of(self, published: Published) -> int:
         """Read a snapshot to count its bytes, which the manifest does not have."""
@@ -166,7 +164,11 @@ class SnapshotManifest:
             if (data == _FILLING) == is_filling or _unpack(data):
                 return
             new = _FILLING if is_filling else _pack([])
-            await self._call("reserve the log", partial(self._store.swap_manifest, new, version))
+            await self._swap("reserve the log", new, version)
+
+    async def _swap(self, what: str, data: bytes, version: int) -> None:
+        """Replace the manifest if it still has `version`; `what` names the action in errors."""
+        await self._call(what, partial(self._store.swap_manifest, data, version))
 
     async def _read(self) -> tuple[list[Published], int]:
         data, version = await self._read_register()
@@ -218,8 +220,7 @@ class SnapshotManifest:
             if published:
                 new = attrs.evolve(new, origin=published[0].origin)
             kept = [new, *published][: self.retained([new, *published])]
-            swap = partial(self._store.swap_manifest, _pack(kept), version)
-            await self._call("publish a snapshot", swap)
+            await self._swap("publish a snapshot", _pack(kept), version)
         await self._trim_blobs(published[-1])
         return encode(published[0].blob) == encode(new.blob)
 
