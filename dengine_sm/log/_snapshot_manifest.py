@@ -101,7 +101,7 @@ class SnapshotManifest:
         """Delete the records and snapshots before `oldest`, even if the store refuses writes."""
         with suppress(StoreFullError):
             await self._end_at(oldest)
-        await self.trim_records(oldest)
+        await self.trim_log(oldest)
         await self._trim_blobs(oldest)
         with suppress(StoreFullError):  # `forget_deleted` then shortens the manifest later
             await self._end_at(oldest)
@@ -140,7 +140,7 @@ class SnapshotManifest:
 
         return await self._call("download a snapshot", count, may_be_long=True)
 
-    async def trim_records(self, published: Published) -> None:
+    async def trim_log(self, published: Published) -> None:
         """Delete the records that a snapshot covers."""
         await self._call("purge the log", partial(self._store.trim, published.position.sequence))
 

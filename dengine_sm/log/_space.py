@@ -181,7 +181,7 @@ class StoreSpace:
         if len(kept) >= LEAST:
             await self._keep_only(kept)
         else:  # trim anyway, as the store may have no room even for another snapshot mark
-            await self._client.manifest.trim_records(oldest)
+            await self._client.manifest.trim_log(oldest)
             self._freed_to = oldest.position.sequence
         # Records precede the oldest listed snapshot only if that is the log's first.
         if is_retained and (kept != published or oldest.metadata.last_included == oldest.origin):

@@ -507,7 +507,7 @@ class SharedLog:
         """Delete the snapshots that are not retained, and the records before the oldest that is."""
         self._follower.published = kept = await self._manifest.cut()
         if self._manifest.retained(kept) <= len(kept) and kept[-1].position.index <= up_to:
-            await self._manifest.trim_records(kept[-1])
+            await self._manifest.trim_log(kept[-1])
 
     async def seed(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Begin this log, which must be new, after a snapshot of another one.
