@@ -174,11 +174,11 @@ class LoopThread:
         separate_loops()
         if self._thread.ident is None:  # otherwise `start` raises, and the loop must stay
             self._loop = _EventLoop()
-            self._last: asyncio.Future[Coroutine[Any, Any, None]] = self._loop.create_future()
+            self._last: asyncio.Future[Coroutine[Any, Any, object]] = self._loop.create_future()
         self._thread.start()
         self._pid, self._is_open = os.getpid(), True
 
-    def stop(self, last: Coroutine[Any, Any, None]) -> None:
+    def stop(self, last: Coroutine[Any, Any, object]) -> None:
         """Cancel what still runs, run a last coroutine, and end the thread."""
         self._begin_stop(last)
         self._thread.join()
@@ -194,7 +194,7 @@ class LoopThread:
         if not self.is_alive():
             self._result(call)
 
-    def _begin_stop(self, last: Coroutine[Any, Any, None]) -> None:
+    def _begin_stop(self, last: Coroutine[Any, Any, object]) -> None:
         with self._lock:
             self._is_open = False
         self._loop.call_soon_threadsafe(self._last.set_result, last)

@@ -76,7 +76,8 @@ class LogFollower:
 
     def close(self) -> None:
         """Disconnect, and end the thread."""
-        self._thread.stop(asyncio.sleep(0) if self._following is None else _ended(self._following))
+        following = self._following
+        self._thread.stop(asyncio.sleep(0) if following is None else asyncio.wait([following]))
 
     def current(self) -> ReadableState:
         """Return the state in memory. The caller must have called `refresh`, which loads it."""
@@ -257,7 +258,3 @@ async def _read(store: LogStore, after: Place) -> Sequence[Record]:
             raise  # the next query connects again
     await asyncio.sleep(PAUSE_S)
     return ()
-
-
-async def _ended(task: asyncio.Task[None]) -> None:
-    await asyncio.wait([task])

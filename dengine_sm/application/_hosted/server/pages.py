@@ -62,7 +62,7 @@ async def _answer(node: Node, request: PageRequest, limits: Limits) -> Answer:
     if kind in CALLS:
         if kind == CALLS[False] and name not in machine.operations:
             # The command may belong to a newer class whose deploy is pending.
-            machine = await read_machine(node, _newest_class)
+            machine = await read_machine(node, lambda application: application.state.newest)
         call = _operation(machine, kind, name)
         with tracing.under(tracing.carrier_in(request.headers)):
             return 200, JSON, await _call(node, call, request, limits)
@@ -113,10 +113,6 @@ async def _dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
                 yield piece
     except Rejected as exc:  # A converter or a validator has raised it.
         raise _rejection(exc) from exc
-
-
-def _newest_class(application: Application) -> Any:
-    return application.state.newest
 
 
 def _operation(machine: type[Machine], kind: str, name: str) -> Operation[Any, Any, Any]:
