@@ -146,20 +146,16 @@ def write_file(path: Path, content: bytes) -> None:
 
 def write_whole(path: Path, content: bytes) -> None:
     """Replace a small file atomically and durably. Unlike `write_file`, this adds no checksum."""
+    aside = path.with_name(path.name + ".tmp")
     with storage_errors(path, "write"):
-        _write_and_rename(path.with_name(path.name + ".tmp"), path, content)
-
-
-def _write_and_rename(aside: Path, path: Path, content: bytes) -> None:
-    """Write and sync the file `aside`, and durably rename it to `path`; this raises `OSError`."""
-    fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    try:
-        write_at(fd, content, 0)
-        sync(fd)
-    finally:
-        os.close(fd)
-    os.replace(aside, path)
-    sync_path(path.parent)
+        fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            write_at(fd, content, 0)
+            sync(fd)
+        finally:
+            os.close(fd)
+        os.replace(aside, path)
+        sync_path(path.parent)
 
 
 def read_file(path: Path) -> bytes:

@@ -39,7 +39,7 @@ from dengine_sm._base.platform import sync
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, DataLossError, StorageFormatError
-from dengine_sm.files import _write_and_rename, make_directory, storage_errors, sync_path, write_at
+from dengine_sm.files import make_directory, storage_errors, sync_path, write_at
 from dengine_sm.log._envelopes import envelopes_in, with_envelopes
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
 
@@ -210,7 +210,15 @@ def _with_version(header: bytes, version: int) -> bytes:
 
 
 def _create_file(path: Path, content: bytes) -> None:
-    _write_and_rename(path.with_suffix(".tmp"), path, content)
+    aside = path.with_suffix(".tmp")
+    fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    try:
+        write_at(fd, content, 0)
+        sync(fd)
+    finally:
+        os.close(fd)
+    os.replace(aside, path)
+    sync_path(path.parent)
 
 
 def read_segment(segment: Segment, first_index: int) -> Iterator[EntryBlock]:
