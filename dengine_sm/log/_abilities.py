@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.signatures import attribute, offered
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 ClusterLog: TypeAlias = "SharedLog"
 """A `SharedLog`, or a wrapper that forwards all members to a `SharedLog`."""
+LOGS_BY_STORE = WeakValueDictionary[int, Any]()
+"""Each `SharedLog` by the `id` of its store, so that it can be found behind a wrapper."""
 
 
 class SupportsLocalFiles(Protocol):
@@ -67,8 +70,7 @@ class LogAbilities:
         is_shared = attribute(log, "is_shared")
         self.shared = shared = cast("contract.SharedCommitLog", log) if is_shared else None
         """The log if other nodes append to it too; a third party may have written such a log."""
-        # A wrapper that forwards even this internal method is taken to forward all other members.
-        self.cluster = cast("ClusterLog", log) if attribute(shared, "store_space") else None
+        self.cluster = _as_cluster(shared)
         """The log if it has all members of `SharedLog`, and not only those of the contract."""
         # The class is asked, because a wrapper that forwards attributes may change the commands.
         self.carries_envelopes = bool(attribute(type(log), "carries_envelopes"))
@@ -106,6 +108,28 @@ class LogAbilities:
         """Tell whether the log keeps its entries in the files of a data directory."""
         files = self.segments if self.shared is None else None
         return files is not None and files.segment_directory == data_dir / "log"
+
+
+def _as_cluster(log: Any) -> ClusterLog | None:
+    """Return a log with all members of `SharedLog`, or None if it offers only the contract."""
+    if attribute(log, "answer_exchange"):  # whatever forwards the newest member forwards them all
+        return cast("ClusterLog", log)
+    inner = LOGS_BY_STORE.get(id(attribute(log, "store")))
+    is_wrapper = inner and (attribute(log, "has_log_store") or attribute(log, "count_retained"))
+    return cast("ClusterLog", _Completed(log, inner)) if is_wrapper else None
+
+
+class _Completed:
+    """Completes a wrapper that forwards only the members that an earlier release had."""
+
+    def __init__(self, wrapper: object, inner: object) -> None:
+        vars(self).update(_wrapper=wrapper, _inner=inner)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._wrapper if hasattr(self._wrapper, name) else self._inner, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._inner, name, value)
 
 
 def _find(log: object, protocol: Callable[..., T]) -> T | None:

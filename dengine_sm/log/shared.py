@@ -23,6 +23,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, NotRunningError
 from dengine_sm.log import _records
+from dengine_sm.log._abilities import LOGS_BY_STORE
 from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._appender import Appender, outcome_of
 from dengine_sm.log._embedded import check_log, segment_paths
@@ -70,7 +71,7 @@ class SharedLog:
     _loss_error = DataLossError
 
     def __init__(self, directory: Path, store: LogStore, *, timeout_s: float = 30.0) -> None:
-        self.store = store
+        self.store, LOGS_BY_STORE[id(store)] = store, self
         self.count_retained: Callable[[Sequence[int]], int] = lambda _: 2
         """Returns how many snapshots to keep, given their times, the newest first; the node sets
         it.

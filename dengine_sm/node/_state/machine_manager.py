@@ -197,8 +197,7 @@ class MachineManager:
             self.answers = AnswerNotes(directory.path, self.versions.own, may_omit_values=limits)
             if directory.is_new or directory.is_restored:  # `rm -r DATA/*` spares the notes
                 self.answers.keep_only(1, 0)
-            # A wrapper that lists the members of 0.7.0 does not forward this newer method.
-            if (log := self.abilities.cluster) is not None and hasattr(log, "answer_exchange"):
+            if (log := self.abilities.cluster) is not None:
                 self.exchange = log.answer_exchange()
                 self.answers.with_hosts = self.exchange.compare(has_values=not limits)
         until, level = self.log.last_log_id.index, logging.WARNING
