@@ -96,9 +96,9 @@ class StoreSpace:
         """Whether the store refuses records, and a new snapshot would let it delete some."""
         return self._stuck_at == self._follower.published[:1]
 
-    def stored_since(self, index: int) -> int:
-        """Return the size of all records after the snapshot at an index, including checksums."""
-        return self._follower.decoder.stored_since(index)
+    def share_since(self, index: int) -> float:
+        """Return the part of the store's `max_bytes` that all records after a snapshot take."""
+        return self._follower.decoder.stored_since(index) / max(1, self._client.store.max_bytes)
 
     @property
     def used_ratio(self) -> float:

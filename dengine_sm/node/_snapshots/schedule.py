@@ -61,7 +61,7 @@ class SnapshotSchedule:
             first_index=log.first_index,
             log_bytes=log.bytes_since(newest.regular_index),
             min_log_bytes=purger.min_log_bytes,
-            stored_bytes=space.stored_since(newest.regular_index) if space else 0,
+            store_share=space.share_since(newest.regular_index) if space else 0,
             max_bytes=log.max_bytes,
             is_store_full=space is not None and space.needs_snapshot,
             age_s=age_s,

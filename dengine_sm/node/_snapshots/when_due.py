@@ -93,9 +93,9 @@ class Serving(NamedTuple):
     log_bytes: int
     """The size of the log since the last snapshot."""
     min_log_bytes: int
-    stored_bytes: int
-    """The size of all records of a shared log since the last snapshot, including those with
-    checksums of answers.
+    store_share: float
+    """The part of its store's limit that all records of a shared log take since the last snapshot,
+    including the records with checksums of answers.
     """
     max_bytes: float
     """The most bytes that the log can hold."""
@@ -158,10 +158,8 @@ def why_due(facts: Serving | Handover | Stopping | Leaving) -> Reason | None:
         case Serving():
             if facts.snapshot_index < facts.required_index:
                 return Reason.REQUIRED
-            if (
-                facts.is_store_full
-                or max(facts.stored_bytes, facts.log_bytes) > facts.max_bytes / 3
-            ):
+            is_large = facts.store_share > 1 / 3 or facts.log_bytes > facts.max_bytes / 3
+            if is_large or facts.is_store_full:
                 return Reason.SPACE
             if facts.snapshot_index + 1 < facts.first_index and not facts.is_shared:
                 return Reason.LOST
