@@ -30,7 +30,7 @@ from dengine_sm import (
     UpgradeRequiredError,
 )
 from dengine_sm.config import BackupSection, HistorySection
-from dengine_sm.kv import CompareAndSwap, Put
+from dengine_sm.kv import CompareAndSwap, Put, state_id
 
 HERE = Path(__file__).parent
 RELEASES = sorted(file.stem for file in (HERE / "pickles").glob("*.json"))
@@ -64,6 +64,10 @@ def facts_of(value):
     if isinstance(value, BaseException):
         return type(value), str(value), [getattr(value, name, None) for name in FIELDS]
     return type(value), value
+
+
+def test_a_pickle_finds_a_public_function_whose_module_has_moved():
+    assert pickle.loads(b"cdengine_sm.storage._identity\nstate_id\n.") is state_id
 
 
 def problem_of(line):
