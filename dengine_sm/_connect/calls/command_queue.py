@@ -13,11 +13,13 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import Context
+from inspect import isbuiltin
 from itertools import filterfalse, islice
 from operator import attrgetter
-from typing import cast
+from typing import Any
 
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.loop_guard import cancel_all
@@ -60,8 +62,8 @@ class CommandQueue:
         """Guards the waiting calls. It is reentrant, because a signal handler may make a call."""
         self._arrived: asyncio.Future[None]
         self._waiting: dict[Call, None] = {}
-        self._pausing: dict[asyncio.Task[None], list[Call]] = {}
-        """The calls that wait for their next attempt, by the task that will queue them again."""
+        self._aside: dict[asyncio.Task[object], list[Call]] = {}
+        """The calls that a task beside `run` has: it sends them, or pauses before their retry."""
         self._is_asleep = False
         """Whether `run` waits for the future `_arrived`, and no caller has woken it yet."""
         self._expected = 0
@@ -76,7 +78,7 @@ class CommandQueue:
     @property
     def is_idle(self) -> bool:
         """Whether no call waits in the queue or is being sent by `run`."""
-        return self._is_asleep and not (self._expected or self._pausing)
+        return self._is_asleep and not (self._expected or self._aside)
 
     # In the caller's thread
 
@@ -134,20 +136,23 @@ class CommandQueue:
             while True:
                 if not (calls := self._take()):
                     await self._arrived
+                elif self.sender.overlaps_batches:
+                    self._set_aside(self._attempt(calls), calls)
                 elif (answered := await self._attempt(calls)) > 1:
                     # Without this wait, busy callers form two groups that wait for each other.
                     await self._gather(answered)
         finally:
             with self._lock:
                 self.is_closing = True
-                calls += [*self._waiting, *(one for some in self._pausing.values() for one in some)]
+                calls += [*self._waiting, *(one for some in self._aside.values() for one in some)]
             tell((call.waiter, closed(is_known=not call.may_have_run)) for call in calls)
-            await cancel_all(self._pausing)
+            await cancel_all([*self._aside])
 
     async def _gather(self, count: int) -> None:
         """Wait briefly for `count` further calls, unless a full batch waits already."""
         with self._lock:
-            if len(self._waiting) >= MAX_BATCH_COMMANDS:
+            # On a clock that a test has replaced, as freezegun does, the timer may never expire.
+            if len(self._waiting) >= MAX_BATCH_COMMANDS or not isbuiltin(time.monotonic):
                 return
             self._arrived, self._expected = self._loop.create_future(), len(self._waiting) + count
             self._is_asleep = True
@@ -193,16 +198,21 @@ class CommandQueue:
             outcomes = await sender.send(node, [call.encoded() for call in calls]) if calls else []
         except Exception as exc:
             outcomes = [exc] * len(calls)
-        ended, repeated = [], []
-        for call, outcome in zip(calls, outcomes, strict=True):
-            if (final := self._conclude(call, outcome, was_in_doubt)) is not None:
-                ended.append((call.waiter, final))
-            elif not call.is_abandoned:
-                repeated.append(call)
-        tell(ended)
-        if repeated:  # they pause outside the queue, so that they delay no other command
-            self._pausing[asyncio.create_task(self._repeat(repeated))] = repeated
-        return len(ended)
+        while True:  # a `Machine` answers a batch of slow commands part by part
+            ended, repeated = [], []
+            for call, outcome in zip(calls, outcomes, strict=False):
+                if (final := self._conclude(call, outcome, was_in_doubt)) is not None:
+                    ended.append((call.waiter, final))
+                elif not call.is_abandoned:
+                    repeated.append(call)
+            tell(ended)
+            if repeated:
+                self._set_aside(self._repeat(repeated), repeated)
+            del calls[: len(outcomes)]
+            if not calls:
+                return len(ended)
+            lost = ProposalOutcomeUnknown("the node has stopped")
+            outcomes = await sender.send(node, []) or [lost] * len(calls)
 
     async def _repeat(self, calls: list[Call]) -> None:
         """Queue calls again after a pause, which ends early if there is a new primary worker."""
@@ -211,7 +221,11 @@ class CommandQueue:
         await sleep(pause_s, self._worker.changed if self._worker else None)
         with self._lock:
             self._append([call for call in calls if not call.is_abandoned])
-            del self._pausing[cast("asyncio.Task[None]", asyncio.current_task())]
+
+    def _set_aside(self, work: Coroutine[Any, Any, object], calls: list[Call]) -> None:
+        """Let a task beside `run` look after some calls, so that they delay no other call."""
+        self._aside[task := asyncio.create_task(work)] = calls
+        task.add_done_callback(self._aside.pop)
 
     # The rules of retries
 
@@ -242,7 +256,8 @@ class CommandQueue:
     def _conclude_error(self, call: Call, error: Exception, was_in_doubt: bool) -> Exception | None:
         """Return the caller's error after a failed attempt, or None to make another attempt."""
         if isinstance(error, ProposalOutcomeUnknown):
-            error = lasting_like(error, failure(str(error), "UNAVAILABLE", is_known=False))
+            unknown = ClientError(str(error), code="UNAVAILABLE", outcome_known=False)
+            error = lasting_like(error, unknown)
         is_unknown = isinstance(error, ClientError) and not error.outcome_known
         call.may_have_run, call.failures = was_in_doubt or is_unknown, call.failures + 1
         if not call.may_have_run:

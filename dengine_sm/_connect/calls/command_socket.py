@@ -9,7 +9,8 @@ A connection carries one request at a time, and each request is one attempt. The
 The payload of a batch of commands is `Sender.socket_prefix`, and then a CBOR array of the commands.
 The answer has an item for each command: `[is_refusal, index, outcome, value]`, or an error as
 `[code, is_known, text]`. If all these errors are lasting, the answer's own outcome is `REJECTED`,
-which workers of 0.6.0 do not read.
+which workers of 0.6.0 do not read. A `Machine` may answer only the first commands of a batch, and
+the caller then asks for the next items with an empty batch.
 
 A query has the highest bit of its size set. To a primary worker of 0.3.0 or 0.4.0 that is a request
 above `MOST_BYTES`, so it hangs up, and never takes a query for a command. The next bit lets a query
@@ -119,7 +120,8 @@ class CommandClient:
                 raise
             raise_interruption(exc)
             if is_sent:
-                raise ProposalOutcomeUnknown("the node has stopped") from exc
+                state = "does not answer" if isinstance(exc, TimeoutError) else "has stopped"
+                raise ProposalOutcomeUnknown(f"the node {state}") from exc
             return None
         self._socket = connection
         if outcome <= Answer.REJECTED:

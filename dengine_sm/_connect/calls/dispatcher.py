@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import queue
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -19,6 +18,8 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError
 
 _INTERRUPTED_S = 3.0
+_REACH_S = 3.0
+"""Once a node runs, this is enough for a call to reach it, unless the call waits for a deploy."""
 _POLL_S = 0.002
 """A close polls for the end of the calls under way, because an event would slow every call."""
 _QUERY_SOCKETS = 32
@@ -148,12 +149,15 @@ class Dispatcher(LoopThread):
             with suppress(ClientError):  # another thread has closed the connection
                 self.run(self.router.election.finish_tasks())
 
-    def wait_for_calls(self, may_succeed: Callable[[], bool]) -> None:
-        """Wait until the calls under way have ended, for as long as they may still succeed."""
-        end_s = time.monotonic() + self._limit_s
+    def wait_for_calls(self, successor: Dispatcher) -> None:
+        """Let the calls under way reach the node that `serve()` starts in another dispatcher."""
+        end_s, worker = time.monotonic() + self._limit_s, successor.worker
         while self.awaited or self.router.has_calls or self._has_direct_calls():
-            if time.monotonic() > end_s or not may_succeed():
+            is_over = time.monotonic() > end_s or not successor.is_alive()
+            if is_over or worker is None or worker.own.failure:
                 return
+            if worker.node or worker.own.primary:
+                end_s = min(end_s, time.monotonic() + _REACH_S)
             time.sleep(_POLL_S)
 
     def close(self) -> None:

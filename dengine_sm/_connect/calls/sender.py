@@ -32,6 +32,8 @@ class Sender(ABC):
     socket_prefix: ClassVar[bytes] = b""
     """The first bytes of a batch on the command socket."""
 
+    overlaps_batches = False
+    """Whether the next batch is sent while an earlier batch still waits for its outcomes."""
     uses_sessions_here = False
     """Whether commands need a session even if this process runs the node."""
 
@@ -66,7 +68,11 @@ class Sender(ABC):
         """
 
     async def send(self, node: Node | None, commands: Sequence[bytes]) -> Outcomes:
-        """Make one attempt to commit commands in `node`, or in another process if it is None."""
+        """Make one attempt to commit commands in `node`, or in another process if it is None.
+
+        For a `Machine`, this may return the outcomes of only the first commands. A call without
+        commands then returns the next outcomes, or none if the connection was lost.
+        """
         if node is not None:
             return await self.commit_here(node, commands)
         if self.worker is not None:
@@ -77,13 +83,9 @@ class Sender(ABC):
         sending = asyncio.gather(*map(self._send_over_grpc, commands), return_exceptions=True)
         return cast("Outcomes", await sending)
 
-    @staticmethod
     @abstractmethod
-    async def commit_here(node: Node, commands: Sequence[bytes]) -> Outcomes:
-        """Make one attempt to commit commands in this process's node.
-
-        The primary worker also uses this for the commands that arrive on its command socket.
-        """
+    def commit_here(self, node: Node, commands: Sequence[bytes]) -> Awaitable[Outcomes]:
+        """Do what `send` does, in this process's node."""
 
     @abstractmethod
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:

@@ -1,6 +1,7 @@
 """The one path of a command, for both kinds of machine, blocking and async."""
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -13,6 +14,7 @@ from connect.variants import new_worker as new_worker
 from support.polling import skip_time, until, until_async
 
 from dengine_sm import ClientError, connect, connect_async
+from dengine_sm._connect.calls import sender
 from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
 from dengine_sm.client import Client
@@ -47,6 +49,15 @@ def after_next_send(monkeypatch, meanwhile, error=None):
     return sent
 
 
+async def as_one_batch(worker, *amounts):
+    """Return the tasks of commands; the background thread is held until all are in the queue."""
+    worker.dispatcher.call_soon((are_queued := threading.Event()).wait)
+    calls = [asyncio.create_task(worker.adding(amount)) for amount in amounts]
+    await asyncio.sleep(0)
+    are_queued.set()
+    return calls
+
+
 def test_no_worker_of_a_directory_sends_a_command_over_grpc(workers, monkeypatch):
     with monkeypatch.context() as patch, ThreadPoolExecutor(8) as threads:
         patch.setattr(Client, "_call", None)
@@ -66,6 +77,60 @@ def test_concurrent_commands_keep_their_order_and_share_appends(workers, place):
 
     assert [*map(int, asyncio.run(add_all()))] == [*range(1, 1501)]
     assert len(chunks) < 300
+
+
+@only_async
+@pytest.mark.parametrize("machine", [Counter])
+@in_both_places
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_command_does_not_wait_for_the_slow_rest_of_its_batch(
+    workers, monkeypatch, place, is_lost
+):
+    async def calls():
+        first, slow = await as_one_batch(worker, 1, HOLD)
+        assert (await first, slow.done()) == (1, False)
+        gate.set()
+        return await slow
+
+    def send_batch(client, prefix, commands):
+        if is_lost and not commands:  # a new connection knows nothing of the rest
+            client.close()
+        return usual(client, prefix, commands)
+
+    worker, usual = workers[place], sender.send_batch
+    monkeypatch.setattr(sender, "send_batch", send_batch)
+    monkeypatch.setattr("dengine_sm.application._runtime.executor._LONGEST_BATCH_S", -1)
+
+    assert (asyncio.run(calls()), worker.total()) == (HOLD + 1, HOLD + 1)
+
+
+@only_async
+@pytest.mark.parametrize("machine", [Counter])
+def test_a_command_is_sent_to_a_server_while_another_waits_there(workers, new_worker):
+    async def calls():
+        [slow] = await as_one_batch(client, HOLD)
+        await until_async(entered.is_set)
+        [second] = await as_one_batch(client, 1)
+        await until_async(lambda: not client.queue._waiting)
+        gate.set()
+        return await slow, await second
+
+    client = new_worker(f"unix:{workers[0].dispatcher.worker.directory.socket}")
+
+    assert asyncio.run(calls()) == (HOLD, HOLD + 1)
+
+
+@only_async
+def test_concurrent_commands_outlast_a_frozen_clock(workers, monkeypatch):
+    async def calls():
+        for amounts in (1, 1, 1), (1,):
+            await asyncio.gather(*await as_one_batch(workers[0], *amounts))
+
+    with monkeypatch.context() as patch:
+        patch.setattr("time.monotonic", lambda: 1e9)
+        asyncio.run(calls())
+
+    assert workers[0].add() == 5
 
 
 # Lost answers
@@ -118,7 +183,7 @@ def test_a_command_without_a_session_is_not_repeated(workers, monkeypatch):
     usual = primary.queue.sender.commit_here
     monkeypatch.setattr(primary.queue.sender, "commit_here", lose)
 
-    with pytest.raises(ClientError, match="may or may not have run") as raised:
+    with pytest.raises(ClientError, match="the state is rebuilt") as raised:
         primary.add(5)
 
     assert (raised.value.outcome_known, primary.total()) == (False, 5)
@@ -267,4 +332,22 @@ def test_a_failed_serve_does_not_wait_for_the_calls_that_needed_it(
         with pytest.raises(Exception, match=r"foreign\.txt"):
             worker.serve()
 
+        assert (waiting.exception().code, waiting.exception().outcome_known) == ("CLOSED", True)
+
+
+def test_serve_waits_only_briefly_for_a_call_that_its_node_does_not_end(new_worker, monkeypatch):
+    async def refuse(node, commands):
+        return [ClientError("not yet", code="UNAVAILABLE")] * len(commands)
+
+    for name in "FINISH_S", "_REACH_S":
+        monkeypatch.setattr(f"dengine_sm._connect.calls.dispatcher.{name}", 0)
+    worker = new_worker(timeout_s=1000)
+    router = worker.dispatcher.router
+    monkeypatch.setattr(worker.queue.sender, "send", refuse)
+    until(lambda: not router.has_calls)
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(worker.add)
+        until(lambda: router.has_calls)
+
+        assert worker.serve().total() == 0
         assert (waiting.exception().code, waiting.exception().outcome_known) == ("CLOSED", True)

@@ -18,8 +18,9 @@ from support.site import site, source
 from support.variants import usually
 
 from dengine_sm import ClientError, CommandFailed, connect
-from dengine_sm._connect.calls.command_socket import CommandClient
+from dengine_sm._connect.calls.command_socket import CommandClient, send_batch
 from dengine_sm.application._hosted.connect import call_server, query_thread, router
+from dengine_sm.application._hosted.connect.sender import MachineSender
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.node._internal import core_of
 
@@ -131,8 +132,9 @@ def test_an_idle_connection_gives_its_thread_up_and_takes_commands(primary, tmp_
             until(lambda: not query_thread._threads)
             empty = client.send(query, is_query=True)
 
-        # Earlier workers send both over one connection.
-        assert client.send(SITE.do.to_bytes(("self.users[1] = User('a')",), {})).succeeded
+        command = SITE.do.to_bytes(("self.users[1] = User('a')",), {})
+        assert client.send(command) is None  # a worker up to 0.7.0 then repeats it over gRPC
+        assert send_batch(client, MachineSender.socket_prefix, [command])[0].succeeded
         assert client.send(query, is_query=True).value != empty.value
 
 

@@ -185,7 +185,7 @@ def test_a_command_that_the_log_refuses_fails_alone(url, opened, monkeypatch):
     monkeypatch.setattr(log, "append", append)
     with ThreadPoolExecutor() as pool:
         refused = pool.submit(one.execute, b"echo " + bytes(size))
-        until(lambda: queue_of(one)._pausing)
+        until(lambda: queue_of(one)._aside)
 
         assert [one.execute(b"add 1") for _ in range(3)] == [b"1", b"2", b"3"]
         one.close()

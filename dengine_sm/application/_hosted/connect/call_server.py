@@ -16,7 +16,7 @@ from dengine_sm._connect.calls.command_socket import (
     framed,
 )
 from dengine_sm.application._hosted.connect.query_thread import QueryThread
-from dengine_sm.application._hosted.connect.sender import MachineSender
+from dengine_sm.application._hosted.connect.sender import MachineSender, Pending, commit_in_parts
 from dengine_sm.contract import ApplyResult
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
@@ -30,7 +30,7 @@ class CallServer(CommandServer):
         super().__init__(node, transports)
         self._query: asyncio.Task[None] | None = None
         self._thread: QueryThread | None = None
-        self._has_commands = False
+        self._has_commands, self._pending = False, Pending()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -81,7 +81,7 @@ class CallServer(CommandServer):
             self._write(Answer.NOT_RUN)
 
     async def _commit(self, commands: list[bytes]) -> None:
-        self.write_outcomes(await MachineSender.commit_here(self._node, commands))
+        self.write_outcomes(await commit_in_parts(self._node, commands, self._pending))
 
 
 def _answer_for(result: ApplyResult | None) -> tuple[Answer, bytes | None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Sequence
 from typing import cast
 
@@ -11,8 +12,10 @@ from dengine_sm._connect.calls.command_socket import Outcomes
 from dengine_sm._connect.calls.errors import command_error
 from dengine_sm._connect.calls.sender import Sender
 from dengine_sm._connect.election.fingerprint import CodeFingerprint, GivesWay
+from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm._connect.election.rules import Action, Happened
 from dengine_sm.application._hosted.connect.call import MachineCall
+from dengine_sm.client import Client
 from dengine_sm.client._client import send_keyed
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import DEngineError
@@ -20,6 +23,9 @@ from dengine_sm.kv import OpenSession, encode_command
 from dengine_sm.node import Node
 from dengine_sm.node._session import NOT_OPENED
 from dengine_sm.server._calls import InvalidRequestError
+
+Pending = deque[asyncio.Future[ApplyResult]]
+"""The submitted commands of one batch whose outcomes the sender has not got yet, in order."""
 
 
 class MachineSender(Sender):
@@ -32,6 +38,12 @@ class MachineSender(Sender):
     A primary worker up to 0.7.0 knows no batches, and so answers that nothing has run. The commands
     then go to that worker over gRPC.
     """
+
+    def __init__(self, client: Client, election: ElectionLoop | None) -> None:
+        super().__init__(client, election)
+        self._pending = Pending()
+        # A server answers a batch only as a whole, so slow commands must not pile up in one batch.
+        self.overlaps_batches = election is None
 
     def route(self, calls: Sequence[Call]) -> Node | None:
         """Find the node as a `Sender` does, and ask to take over if the commands need this code."""
@@ -63,33 +75,39 @@ class MachineSender(Sender):
 
     async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
         """Commit the commands that open sessions in the machine's state."""
-        outcomes = await self.send(node, [encode_command(OpenSession())] * count)
+        outcomes = [*await self.send(node, [encode_command(OpenSession())] * count)]
+        while len(outcomes) < count and (further := await self.send(node, [])):
+            outcomes += further
         return [
             DEngineError(NOT_OPENED) if isinstance(one, ApplyResult) and not one.succeeded else one
             for one in outcomes
         ]
 
-    @staticmethod
-    async def commit_here(node: Node, commands: Sequence[bytes]) -> Outcomes:
-        """Make one attempt to commit commands in this process; a wrong command fails alone."""
-        submitted: list[asyncio.Future[ApplyResult] | Exception] = []
-        for command in commands:
-            try:
-                submitted.append(node.submit(command))
-            except Exception as exc:
-                submitted.append(exc)
-        outcomes: list[ApplyResult | Exception] = []
-        for one in submitted:
-            try:
-                outcomes.append(_error_of(one) if isinstance(one, Exception) else await one)
-            except Exception as exc:
-                outcomes.append(_error_of(exc))
-        return outcomes
+    def commit_here(self, node: Node, commands: Sequence[bytes]) -> Awaitable[Outcomes]:
+        """Do what `send` does, in this process's node."""
+        return commit_in_parts(node, commands, self._pending)
 
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
         return send_keyed(self.client, command)
 
 
-def _error_of(error: Exception) -> Exception:
-    """Return the outcome of a failed command; a `TypeError` says that the call does not fit."""
-    return command_error(InvalidRequestError(str(error)) if isinstance(error, TypeError) else error)
+async def commit_in_parts(node: Node, commands: Sequence[bytes], pending: Pending) -> Outcomes:
+    """Submit commands, and return the outcomes that are there once the first command has ended.
+
+    The other commands stay in `pending`, for a call without commands. A wrong command fails alone.
+    """
+    for command in commands:
+        try:
+            pending.append(node.submit(command))
+        except Exception as exc:
+            pending.append(refused := asyncio.Future[ApplyResult]())
+            refused.set_exception(exc)
+    outcomes: list[ApplyResult | Exception] = []
+    while pending and (pending[0].done() or not outcomes):
+        try:
+            outcomes.append(await pending.popleft())
+        except TypeError as exc:  # the call does not fit the class
+            outcomes.append(command_error(InvalidRequestError(str(exc))))
+        except Exception as exc:
+            outcomes.append(command_error(exc))
+    return outcomes
