@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from dengine_sm._serving.requests import no_rights
+from dengine_sm._server_parts.requests import no_rights
 from dengine_sm.etcd._errors import rejection
 from dengine_sm.etcd._kv import delete_of, put_of, transaction_of
 from dengine_sm.kv._commands import changes_a_key_twice

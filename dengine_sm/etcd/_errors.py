@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dengine_sm._serving.quota import NO_SPACE_TEXT, is_disk_full
+from dengine_sm._server_parts.quota import NO_SPACE_TEXT, is_disk_full
 from dengine_sm.errors import (
     CommitLogError,
     CorruptionError,

@@ -14,7 +14,7 @@ import attrs
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message_factory import GetMessageClass
 
-from dengine_sm._serving.quota import Space
+from dengine_sm._server_parts.quota import Space
 from dengine_sm.etcd._large_responses import convert_answer
 from dengine_sm.etcd._services import VERSION
 from dengine_sm.etcd.messages import SERVICES

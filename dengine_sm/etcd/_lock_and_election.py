@@ -12,8 +12,8 @@ import asyncio
 import secrets
 from typing import Any
 
-from dengine_sm._serving.feed import Watcher
-from dengine_sm._serving.requests import check_again
+from dengine_sm._server_parts.feed import Watcher
+from dengine_sm._server_parts.requests import check_again
 from dengine_sm.errors import RevisionError
 from dengine_sm.etcd._kv import check_key, key_value
 from dengine_sm.etcd._store import Store

@@ -16,7 +16,7 @@ from typing import Any
 import attrs
 from google.protobuf.text_format import MessageToString
 
-from dengine_sm._serving.quota import number_of
+from dengine_sm._server_parts.quota import number_of
 from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.etcd._auth import Auth, Logins
 from dengine_sm.etcd._errors import error, rejection

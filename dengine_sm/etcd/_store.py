@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any
 
-from dengine_sm._serving.commands import Commands
-from dengine_sm._serving.feed import Feed
-from dengine_sm._serving.quota import Space, adds_data
+from dengine_sm._server_parts.commands import Commands
+from dengine_sm._server_parts.feed import Feed
+from dengine_sm._server_parts.quota import Space, adds_data
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import UnsupportedError
 from dengine_sm.etcd._errors import error, rejection

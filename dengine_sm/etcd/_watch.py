@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from dengine_sm._serving.feed import Watcher
+from dengine_sm._server_parts.feed import Watcher
 from dengine_sm.errors import RevisionError
 from dengine_sm.etcd._errors import refusal, rejection
 from dengine_sm.etcd._kv import key_value

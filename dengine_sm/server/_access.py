@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 import attrs
 
 from dengine_sm._base.codec import decode_any
-from dengine_sm._serving.requests import no_rights
+from dengine_sm._server_parts.requests import no_rights
 from dengine_sm.config import ServerSection, is_loopback
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.kv import (

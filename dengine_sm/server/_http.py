@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 import attrs
 
 from dengine_sm._base.json_text import dumps
-from dengine_sm._serving.quota import Space, is_disk_full
+from dengine_sm._server_parts.quota import Space, is_disk_full
 from dengine_sm.errors import (
     CommitLogError,
     DEngineError,

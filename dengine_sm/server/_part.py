@@ -13,7 +13,7 @@ from dengine_sm.node._internal import core_of, machine_of
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
-    from dengine_sm._serving.quota import Space
+    from dengine_sm._server_parts.quota import Space
     from dengine_sm.api import node_pb2 as node_pb
     from dengine_sm.contract import ApplyResult
     from dengine_sm.rpc._web import Answer

@@ -16,10 +16,10 @@ from google.protobuf.message_factory import GetMessageClass
 from dengine_sm import rpc
 from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.deprecation import old_parameters
-from dengine_sm._serving.commands import Commands
-from dengine_sm._serving.feed import Feed
-from dengine_sm._serving.quota import Space, number_of
-from dengine_sm._serving.requests import check_again
+from dengine_sm._server_parts.commands import Commands
+from dengine_sm._server_parts.feed import Feed
+from dengine_sm._server_parts.quota import Space, number_of
+from dengine_sm._server_parts.requests import check_again
 from dengine_sm.api import client_pb2, cluster_pb2, node_pb2
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import (

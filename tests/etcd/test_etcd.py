@@ -15,7 +15,7 @@ from support.disk import Disk
 from support.polling import until_async
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig
-from dengine_sm._serving import feed
+from dengine_sm._server_parts import feed
 from dengine_sm.api import node_pb2
 from dengine_sm.client import Client as OwnClient
 from dengine_sm.config import NodeSection, ServerSection

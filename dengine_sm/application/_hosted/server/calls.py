@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from dengine_sm._base import tracing
-from dengine_sm._serving.quota import Space
+from dengine_sm._server_parts.quota import Space
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application._model.operations import Parsed, Query
 from dengine_sm.application._runtime.read_set import ReadSet
