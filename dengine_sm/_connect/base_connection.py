@@ -12,6 +12,7 @@ from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call
 from dengine_sm._connect.declared_service import AsyncServing, Serving
 from dengine_sm._connect.dropped import warn_when_dropped
+from dengine_sm._connect.metrics import Collector
 from dengine_sm._connect.opener import Opener
 from dengine_sm.errors import ClientError
 
@@ -42,10 +43,8 @@ class BaseConnection:
 
     def collector(self) -> registry.Collector:
         """Return a collector of `metrics`, for a registry of `prometheus_client`."""
-        from dengine_sm._connect import metrics
-
         self._require_node("metrics")
-        return cast("registry.Collector", metrics.Collector(self._scrape))
+        return cast("registry.Collector", Collector(self._scrape))
 
     def _require_node(self, what: str) -> None:
         if self._opener.is_readonly:

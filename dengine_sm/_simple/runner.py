@@ -20,13 +20,7 @@ from dengine_sm._simple.attributes import differences, outline_of, slots_of
 from dengine_sm._simple.definition import violation
 from dengine_sm._simple.lost_rejection import warn_of_lost_class
 from dengine_sm._simple.thread import MachineThread
-from dengine_sm.contract import (
-    ApplyResult,
-    Entry,
-    LogId,
-    Outcome,
-    SnapshotMetadata,
-)
+from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     ContractViolationError,

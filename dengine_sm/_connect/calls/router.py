@@ -14,10 +14,11 @@ from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.retries import Backoff
-from dengine_sm._connect import metrics
 from dengine_sm._connect.calls.command_queue import FIRST_PAUSE_S, LONGEST_PAUSE_S, CommandQueue
 from dengine_sm._connect.calls.errors import TEMPORARY, closed, failure
 from dengine_sm._connect.calls.sender import Sender
+from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm.client._client import call_service
 from dengine_sm.errors import ClientError, CommitLogError, DEngineError
 from dengine_sm.node import Node
 
@@ -73,7 +74,8 @@ class Router:
 
     async def scrape(self) -> str:
         """Return the node's metrics."""
-        return await metrics.scrape(self.client)
+        request, kind = node_pb.MetricsRequest(), node_pb.MetricsResponse
+        return (await call_service(self.client, request, kind, writes=False)).text
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status."""

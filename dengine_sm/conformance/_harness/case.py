@@ -18,12 +18,7 @@ from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
 from dengine_sm.conformance._harness.calls import ChunkCall, spelled_out
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.effect_log import EffectLog
-from dengine_sm.conformance._harness.findings import (
-    Finding,
-    describe_error,
-    differ,
-    shown_apart,
-)
+from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown_apart
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.conformance.workload import Model
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome, SnapshotMetadata

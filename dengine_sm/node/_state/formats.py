@@ -14,12 +14,7 @@ from typing import Any, Protocol
 import attrs
 
 from dengine_sm.contract import LogId
-from dengine_sm.errors import (
-    DataLossError,
-    SnapshotError,
-    SnapshotFormatError,
-    StorageError,
-)
+from dengine_sm.errors import DataLossError, SnapshotError, SnapshotFormatError, StorageError
 from dengine_sm.files import read_file, storage_errors
 from dengine_sm.log._embedded import check_version
 from dengine_sm.node._state.data_directory import DataDirectory, _read_record

@@ -216,8 +216,8 @@ class Connection(_Base[M], BlockingBase):
 class AsyncConnection(_Base[M], AsyncBase):
     """A `Connection` whose calls are awaited; made by `connect_async`, for any event loop.
 
-    Cancelling a call does not take its command back. A local query runs in a worker thread, so that
-    the event loop stays responsive.
+    Cancelling a call takes its command back only if that has not been sent yet. A local query runs
+    in a worker thread, so that the event loop stays responsive.
 
     If a task drops a call without awaiting it, the node logs an error. If that call is a command,
     the task of a strict machine also fails as by `PermanentError`: a retry would repeat its work.
