@@ -123,13 +123,13 @@ class _Completed:
     """Completes a wrapper that forwards only the members that an earlier release had."""
 
     def __init__(self, wrapper: object, inner: object) -> None:
-        vars(self).update(_wrapper=wrapper, _inner=inner)
+        vars(self).update(wrapper=wrapper, inner=inner)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._wrapper if hasattr(self._wrapper, name) else self._inner, name)
+        return getattr(self.wrapper if hasattr(self.wrapper, name) else self.inner, name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        setattr(self._inner, name, value)
+        setattr(self.inner, name, value)
 
 
 def _find(log: object, protocol: Callable[..., T]) -> T | None:
