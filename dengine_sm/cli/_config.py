@@ -17,17 +17,7 @@ from dengine_sm.cli._app import command, main
 from dengine_sm.cli._output import print_json
 from dengine_sm.cli._target import json_option
 from dengine_sm.cli._types import InputFile, as_typed
-from dengine_sm.config import NodeConfig, hidden_in, load_config, sections_to_toml
 from dengine_sm.errors import ConfigError, PluginError
-from dengine_sm.node import NodeBuilder
-from dengine_sm.plugins import (
-    Backend,
-    LogBackend,
-    NoOptions,
-    find,
-    find_by_scheme,
-    installed_spelling,
-)
 
 _file = click.argument("file", required=False, type=InputFile(dir_okay=False))
 
@@ -69,6 +59,9 @@ def _check(file: Path | None, part: str) -> None:
 
     With an empty `part`, only check the names and values of all settings.
     """
+    from dengine_sm.config import load_config
+    from dengine_sm.node import NodeBuilder
+
     loaded = load_config(file, only=part)
     if not part:
         return
@@ -81,6 +74,8 @@ def _check(file: Path | None, part: str) -> None:
 
 def _problems_of_start(file: Path | None) -> Iterator[str]:
     """Yield why a node would not start, although each part of its configuration is right."""
+    from dengine_sm.config import load_config
+    from dengine_sm.node import NodeBuilder
     from dengine_sm.node._start.dry_run import problems_of_start
 
     try:
@@ -105,6 +100,8 @@ def config_show(file: Path | None, show_secrets: bool, as_json: bool) -> None:
     with `repr=False`, and options whose names end in password, passwd, passphrase, secret, token or
     dsn. An option is also hidden if its plugin does not declare it, or is not installed.
     """
+    from dengine_sm.config import hidden_in, load_config, sections_to_toml
+
     document = attrs.asdict(load_config(file))
     if not show_secrets:
         document = _without_secrets(document)
@@ -119,6 +116,9 @@ def config_show(file: Path | None, show_secrets: bool, as_json: bool) -> None:
 
 
 def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
+    from dengine_sm.config import NodeConfig
+    from dengine_sm.plugins import Backend, LogBackend
+
     shown: dict[str, Any] = masked(document, NodeConfig)
     log, machine = shown["log"], shown["state_machine"]
     for section, key in (("log", "url"), ("backup", "target")):
@@ -132,6 +132,8 @@ def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
 
 def _engine_of(log: dict[str, Any]) -> str:
     """Return the name of the log that takes the options; a URL replaces `engine`."""
+    from dengine_sm.plugins import LogBackend, find_by_scheme
+
     with suppress(ConfigError, PluginError):
         if found := scheme(location_text.expanded(unquote(log["url"]))):
             return find_by_scheme(LogBackend, found.partition("+")[0]).name
@@ -140,6 +142,8 @@ def _engine_of(log: dict[str, Any]) -> str:
 
 def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, Any]:
     """Hide a plugin's secret options, and undeclared options, which may be misspelt secrets."""
+    from dengine_sm.plugins import NoOptions, find, installed_spelling
+
     if not options:
         return {}
     try:
