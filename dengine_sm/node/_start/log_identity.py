@@ -1,23 +1,15 @@
-"""Checks which log is at a node's URL before the node opens it, and deletes unused caches."""
+"""Checks which log is at the URL of a node before the node opens it."""
 
 from __future__ import annotations
 
-import logging
-import time
-from contextlib import suppress
-
 from dengine_sm._base.threads import in_thread
-from dengine_sm._locations.log_urls import CACHE_NAME, is_cache
+from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import NodeConfig
-from dengine_sm.errors import CommitLogError, ConfigError, DataLossError, StorageError
-from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
+from dengine_sm.errors import CommitLogError, ConfigError, DataLossError
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._local_metadata import LocalMetadata
-from dengine_sm.node._state.data_directory import DIVERGED, DataDirectory
-
-_UNUSED_DAYS = 7
-
-logger = logging.getLogger("dengine_sm.node")
+from dengine_sm.node._start.cache_expiry import delete_unused, set_aside
+from dengine_sm.node._state.data_directory import DataDirectory
 
 
 def replaced_log() -> DataLossError:
@@ -49,7 +41,7 @@ async def check_log_identity(
         known: the identity of the log that this process has used before, if any.
     """
     if is_cache(config):
-        await in_thread(_delete_unused, directory)
+        await in_thread(delete_unused, directory)
     elif config.log.create:
         return
     check_create(config, abilities)
@@ -74,40 +66,4 @@ async def check_log_identity(
             is_lasting=True,
         )
     if cached not in ("", found) and is_cache(config):
-        await in_thread(_set_aside, directory, asked.store.name)
-
-
-def _set_aside(directory: DataDirectory, name: str) -> None:
-    """Move the cache of a replaced log aside, because it may be that log's last copy."""
-    path = directory.path
-    kept = path.with_name(f"{path.name}-old-{time.time_ns()}")
-    with storage_errors(path, "set aside"):
-        kept.mkdir(0o700)
-        # The log's identity goes last, so that an interrupted move is repeated.
-        for one in sorted(path.iterdir(), key=lambda one: one == directory.log):
-            if one.name not in ("LOCK", ".connect"):
-                one.rename(kept / one.name)
-    logger.warning(
-        "%s was deleted or replaced since this computer last used it; the cache of the earlier "
-        "log is kept for %d days in %s",
-        *(name, _UNUSED_DAYS, kept),
-    )
-    directory.close()
-    directory.open(require_data=False)
-
-
-def _delete_unused(directory: DataDirectory) -> None:
-    """Delete caches that nobody uses any more, such as those of a URL with an earlier password."""
-    limit_s = time.time() - _UNUSED_DAYS * 86_400
-    for other in directory.path.parent.iterdir():
-        with suppress(OSError, StorageError):  # in use, or another process is deleting it
-            if other == directory.path or not CACHE_NAME.fullmatch(other.name):
-                continue
-            if (other / DIVERGED).exists():  # a diverged state may be the only right copy
-                continue
-            if max(one.stat().st_mtime for one in (other, *other.glob("log/PLACE"))) < limit_s:
-                (lock := DirectoryLock(other)).acquire()
-                try:
-                    remove_directory(other)
-                finally:
-                    lock.release()
+        await in_thread(set_aside, directory, asked.store.name)

@@ -1,0 +1,50 @@
+"""Deletes the cache directories of shared logs that no process has used for a week."""
+
+import logging
+import time
+from contextlib import suppress
+
+from dengine_sm._locations.log_urls import CACHE_NAME
+from dengine_sm.errors import StorageError
+from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
+from dengine_sm.node._state.data_directory import DIVERGED, DataDirectory
+
+_UNUSED_DAYS = 7
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+def set_aside(directory: DataDirectory, name: str) -> None:
+    """Move the cache of a replaced log aside, because it may be that log's last copy."""
+    path = directory.path
+    kept = path.with_name(f"{path.name}-old-{time.time_ns()}")
+    with storage_errors(path, "set aside"):
+        kept.mkdir(0o700)
+        # The log's identity goes last, so that an interrupted move is repeated.
+        for one in sorted(path.iterdir(), key=lambda one: one == directory.log):
+            if one.name not in ("LOCK", ".connect"):
+                one.rename(kept / one.name)
+    logger.warning(
+        "%s was deleted or replaced since this computer last used it; the cache of the earlier "
+        "log is kept for %d days in %s",
+        *(name, _UNUSED_DAYS, kept),
+    )
+    directory.close()
+    directory.open(require_data=False)
+
+
+def delete_unused(directory: DataDirectory) -> None:
+    """Delete caches that nobody uses any more, such as those of a URL with an earlier password."""
+    limit_s = time.time() - _UNUSED_DAYS * 86_400
+    for other in directory.path.parent.iterdir():
+        with suppress(OSError, StorageError):  # in use, or another process is deleting it
+            if other == directory.path or not CACHE_NAME.fullmatch(other.name):
+                continue
+            if (other / DIVERGED).exists():  # a diverged state may be the only right copy
+                continue
+            if max(one.stat().st_mtime for one in (other, *other.glob("log/PLACE"))) < limit_s:
+                (lock := DirectoryLock(other)).acquire()
+                try:
+                    remove_directory(other)
+                finally:
+                    lock.release()
