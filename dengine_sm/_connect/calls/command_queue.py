@@ -17,8 +17,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import Context
 from inspect import isbuiltin
-from itertools import filterfalse, islice
-from operator import attrgetter
+from itertools import islice
 from typing import Any
 
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
@@ -45,6 +44,7 @@ from dengine_sm.node._session import (
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
 _MAX_BATCH_BYTES = 1 << 20
+_MOST_OVERLAPPING = 64
 _GATHER_S = 0.002
 """After a batch of several calls, the next batch waits this long for their callers' next calls."""
 
@@ -136,7 +136,7 @@ class CommandQueue:
             while True:
                 if not (calls := self._take()):
                     await self._arrived
-                elif self.sender.overlaps_batches:
+                elif self.sender.overlaps_batches and len(self._aside) < _MOST_OVERLAPPING:
                     self._set_aside(self._attempt(calls), calls)
                 elif (answered := await self._attempt(calls)) > 1:
                     # Without this wait, busy callers form two groups that wait for each other.
@@ -192,9 +192,12 @@ class CommandQueue:
                     await self.open_sessions(node, len(lacking))
                     node = sender.route(calls)  # another process may have taken over meanwhile
             with self._lock:  # a caller that abandons its call must learn whether it was sent
-                calls[:] = filterfalse(attrgetter("is_abandoned"), calls)
-                for call in calls:
-                    call.may_have_run = True
+                for call in [*calls]:
+                    if call.is_abandoned:
+                        calls.remove(call)
+                        self._release_session(call)
+                    else:
+                        call.may_have_run = True
             outcomes = await sender.send(node, [call.encoded() for call in calls]) if calls else []
         except Exception as exc:
             outcomes = [exc] * len(calls)

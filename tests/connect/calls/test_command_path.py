@@ -201,6 +201,29 @@ def test_expired_sessions_are_replaced_at_once(workers):
     assert len(other.queue.session_ids) == 1
 
 
+@only_async
+def test_a_call_that_is_cancelled_while_sessions_open_leaves_its_session_idle(workers, monkeypatch):
+    async def open_sessions(node, count):
+        is_opening.set()
+        await until_async(is_cancelled.is_set)
+        return await usual(node, count)
+
+    async def calls():
+        kept, cancelled = await as_one_batch(other, 1, 1)
+        await until_async(is_opening.is_set)
+        cancelled.cancel()
+        await asyncio.wait([cancelled])
+        is_cancelled.set()
+        return int(await kept)
+
+    other, is_opening, is_cancelled = workers[1], threading.Event(), threading.Event()
+    usual = other.queue.sender.open_sessions
+    monkeypatch.setattr(other.queue.sender, "open_sessions", open_sessions)
+
+    assert (asyncio.run(calls()), other.total()) == (1, 1)
+    assert len(other.queue._idle_sessions) == len(other.queue.session_ids) == 2
+
+
 @pytest.mark.parametrize("connecting", [connect])
 def test_an_interrupted_caller_keeps_its_session(workers, monkeypatch):
     other = workers[1]

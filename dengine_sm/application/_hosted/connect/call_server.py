@@ -36,6 +36,8 @@ class CallServer(CommandServer):
         super().connection_lost(exc)
         if self._query is not None:  # its caller has given up
             self._query.cancel()
+        for result in self._pending:  # the commands still run, but asyncio logs no unread error
+            result.cancel()
         if self._thread is not None:
             self._thread.hang_up()
 
