@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from dengine_sm._base.histogram import Durations
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm.log import contract
 
@@ -114,9 +115,13 @@ def _as_cluster(log: Any) -> ClusterLog | None:
     """Return a log with all members of `SharedLog`, or None if it offers only the contract."""
     if attribute(log, "answer_exchange"):  # whatever forwards the newest member forwards them all
         return cast("ClusterLog", log)
-    inner = LOGS_BY_STORE.get(id(attribute(log, "store")))
-    is_wrapper = inner and (attribute(log, "has_log_store") or attribute(log, "count_retained"))
-    return cast("ClusterLog", _Completed(log, inner)) if is_wrapper else None
+    if not (attribute(log, "has_log_store") or attribute(log, "count_retained")):
+        return None
+    if inner := LOGS_BY_STORE.get(id(attribute(log, "store"))):
+        return cast("ClusterLog", _Completed(log, inner))
+    text = "the log %s keeps no history: let it forward all members of its SharedLog"
+    warn_once("dengine_sm.log", text, type(log).__name__)
+    return None
 
 
 class _Completed:

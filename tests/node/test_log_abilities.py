@@ -7,6 +7,7 @@ from conformance.stores import Unsynced
 from support.wallets import node_of, wallet
 
 from dengine_sm.config import HistorySection
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
@@ -72,6 +73,14 @@ async def test_members_may_exist_only_while_the_log_is_open(tmp_path):
             assert log.inner.cluster_id == node.cluster_id
             assert log.node_name in log.inner.duties()
         assert node.status().divergence == ""
+
+
+def test_a_partial_wrapper_that_hides_its_store_gets_a_warning(tmp_path, caplog):
+    class Hiding(Minimal):
+        count_retained, store = len, object()
+
+    assert LogAbilities(Hiding(shared(tmp_path))).cluster is None
+    assert "Hiding keeps no history" in caplog.text
 
 
 @pytest.mark.parametrize(
