@@ -168,7 +168,10 @@ class SnapshotSection:
 
 
 def _number(name: str, value: object, zero: float) -> Any:
-    """Return the number that a size or a duration stands for."""
+    """Convert the value of the setting `name`, such as the duration `1h30m`, to a number.
+
+    `zero` is added to the result: pass 0.0 to get a float, or 0 to keep an integer.
+    """
     if value is defaults.NO_AGE or value is defaults.ONE_LIMIT:
         return value
     try:
@@ -220,14 +223,17 @@ class HistorySection:
     """Keep this much of the history, such as `10GB`, unless it is older than `max_age_s`."""
 
     def __getstate__(self) -> dict[str, object]:
-        """Return the state for a pickle, with a marker class for each limit that was not given."""
+        """Return the two limits for a pickle, which remembers which of them the user has set.
+
+        A limit that was left at its default is stored as a `DefaultFloat` or a `DefaultInt`.
+        """
         age, size = self.max_age_s, self.max_bytes
         is_unset = not size and (age is defaults.NO_AGE or age is defaults.ONE_LIMIT)
         size = defaults.DefaultInt() if is_unset else size
         return {"max_age_s": defaults.marked(age), "max_bytes": size}
 
     def __setstate__(self, state: dict[str, object]) -> None:
-        """Construct the section from the limits that were given."""
+        """Restore the section from a pickle; limits that were not set get their defaults."""
         marks = defaults.DefaultFloat, defaults.DefaultInt
         given = {name: one for name, one in state.items() if not isinstance(one, marks)}
         _init_history(self, **({"max_age_s": 0} if given == {"max_bytes": 0} else given))
@@ -539,10 +545,10 @@ def _may_empty(variable: str, dotted: str, in_file: object) -> bool:
 
 
 def _check_cancelled_log(variable: str, data_dir: Path) -> None:
-    """Raise `ConfigError` if an empty variable has cancelled the `log.url` of the file.
+    """Raise `ConfigError` because an empty environment variable overrides the file's `log.url`.
 
-    The node would otherwise start on a new, empty directory. A directory that already has a log of
-    its own opens with a warning.
+    The node would otherwise ignore its shared log, and start with no data in `data_dir`. If
+    `data_dir` already holds a local log, only a warning is logged.
     """
     text = f"{variable} is empty, and cancels the log.url of the file"
     if not location_text.has_own_log(data_dir):

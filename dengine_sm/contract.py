@@ -864,10 +864,11 @@ class BaseStateMachine:
 
 
 def _whole(machine: BaseStateMachine) -> BaseStateMachine:
-    """Return the object on which `BaseStateMachine` calls the other methods of the contract.
+    """Return the object on which the default methods of `BaseStateMachine` call other methods.
 
-    That is the machine itself, or the adapter of a `SimpleStateMachine`, whose author may use a
-    name such as `flush` for another purpose.
+    That is normally the machine itself. For a `SimpleStateMachine`, it is the adapter that wraps
+    the machine in the full contract, because the author may have used a name such as `flush` for an
+    unrelated method.
     """
     adapter_of = getattr(type(machine), "__adapter__", None)
     return machine if adapter_of is None else adapter_of(machine)

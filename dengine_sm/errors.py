@@ -40,7 +40,11 @@ class DEngineError(Exception):
     """True if waiting is known not to help, as with a wrong password. No retry follows then."""
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Let `pickle` and `copy` skip this package's constructors, which need more than `args`."""
+        """Let `pickle` and `copy` rebuild the error from its attributes, without `__init__`.
+
+        By default they would call the class with `self.args`. That would fail for this package's
+        errors whose constructors need further arguments.
+        """
         cls = type(self)
         if not getattr(cls.__init__, "__module__", "").startswith("dengine_sm."):
             # A user's constructor may set state that is not in `vars(self)`, so it has to run.

@@ -41,7 +41,11 @@ class Written:
 def write_database(
     log_range: LogRange, scratch: Path, file: Path, shown_as: Path, *, reveals: bool
 ) -> Written:
-    """Write the state at the end of a log range into a file in an empty directory."""
+    """Export the state at the end of `log_range` as the SQLite database `file`.
+
+    `file` must be in an empty directory. Errors call the file `shown_as`. With `reveals`, values
+    that are marked as secret are exported too.
+    """
     written, version, machine = Written(), None, None
     with ExitStack() as stack:
         if is_key_value(log_range):

@@ -61,7 +61,11 @@ def _status(ask: Ask) -> dict[str, Any]:
 
 
 def _unasked(found: dict[str, Any]) -> dict[str, Any]:
-    """Mark a status as not ready, because it does not come from a node of the service."""
+    """Return a status with `ready` set to false, because no serving node was reached.
+
+    The status then comes from the stored data or a temporary node, so it cannot tell whether the
+    service is ready for traffic.
+    """
     return found | {"ready": False, "problem": "no serving node was reached on this computer"}
 
 

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 ARGUMENT = "the argument"
-"""Stands for a positional argument in the `earlier` spellings that `target_option` takes."""
+"""A marker to pass to `target_option` if an earlier release took the command's target as a
+positional argument. That argument then still works beside `--target`.
+"""
 
 _RESTORE = "restore it first: dengine-sm restore {0} --target DIRECTORY"
 _ADVICE = {
@@ -68,7 +70,7 @@ class Use(Enum):
     """What a CLI command does with the data, which decides how it is served if no node runs."""
 
     READ = auto()
-    """The command only reads. If no node runs, a temporary node serves it on a copy."""
+    """The command only reads. If no node runs, a temporary node answers from a copy of the data."""
     WRITE = auto()
     """The command writes. If no node runs, a temporary node serves it in the directory itself."""
     FOLLOW = auto()
@@ -83,7 +85,9 @@ class Target:
     """The data that a command line names, and the settings of its node."""
 
     location: Location
-    """Where the data is. A configuration without a path stands for defaults and environment."""
+    """Where the data is. A location of the kind `CONFIG` with no path means that the default
+    settings and the environment variables decide.
+    """
     config_file: Path | None = None
     backend: str | None = None
     spelling: str = "--target"

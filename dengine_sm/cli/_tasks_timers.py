@@ -70,7 +70,11 @@ def _call(job: dict[str, Any]) -> str:
 
 
 def _tell_what_is_left(kind: str, action: str, states: Counter[str]) -> None:
-    """Note if `--failed` has found nothing, or has left out failing or quarantined jobs."""
+    """Print which tasks or timers a `retry --failed` or `cancel --failed` has left alone.
+
+    `--failed` selects only the state `failed`, not those that are still retried or are quarantined.
+    A note is also printed if nothing was in the state `failed`.
+    """
     notes = [] if states["failed"] else [f"no {kind} are in the state failed"]
     for state, meaning in _NOT_FAILED.items():
         if states[state]:

@@ -22,10 +22,11 @@ from dengine_sm.files import storage_errors, sync_path
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")
 _STDOUT = ("-", "/dev/stdout", "/dev/fd/1")
 _TYPED, _FLAGS = "dengine_sm.typed", "dengine_sm.flags"
-"""The keys in `Context.meta` of two tables from which `as_typed` rewords messages.
+"""The keys under which click's `Context.meta` holds two dicts that `as_typed` uses.
 
-`_TYPED` maps each temporary file to the name that the user typed for the pipe. `_FLAGS` maps each
-key of the configuration to the flag that has set it.
+An argument that names a pipe, such as `-`, is replaced by a temporary file. `_TYPED` maps that
+file's path to the name to show, such as `stdin`. `_FLAGS` maps each key of the configuration to the
+flag that has set it.
 """
 
 
@@ -44,7 +45,10 @@ class LocationText(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # 
 
 
 class UserPath(click.Path):
-    """A path that may have `~`, variables or quotes; takes the arguments of `click.Path`."""
+    """A click parameter type for a path, which expands `~` and environment variables.
+
+    It also removes quotes around the path. The constructor takes the arguments of `click.Path`.
+    """
 
     def __init__(self, **checks: Any) -> None:
         super().__init__(path_type=Path, **checks)
@@ -62,7 +66,11 @@ class UserPath(click.Path):
 
 
 class InputFile(UserPath):
-    """A file to read; `-` or a pipe is copied to a temporary file, which can be read twice."""
+    """A click parameter type for a file to read, which may also be `-` for stdin, or a pipe.
+
+    A pipe can be read only once, so its content is copied to a temporary file, and the command gets
+    the path of that file.
+    """
 
     def _stand_in(self, name: str, ctx: click.Context) -> str | Path:
         if not is_piped(name):
@@ -81,7 +89,11 @@ EXISTING_FILE = InputFile(exists=True, dir_okay=False)
 
 
 class OutputFile(UserPath):
-    """A file to write; `-` or a pipe gets a temporary file's content when the command ends."""
+    """A click parameter type for a file to write, which may also be `-` for stdout, or a pipe.
+
+    For stdout or a pipe, the command gets the path of a temporary file. That file's content is sent
+    on when the command ends.
+    """
 
     def _stand_in(self, name: str, ctx: click.Context) -> str | Path:
         is_stdout = name in _STDOUT
@@ -118,7 +130,7 @@ def _sending(file: Path, name: str) -> Iterator[None]:
 
 @contextmanager
 def replacing(file: Path) -> Iterator[Path]:
-    """Yield a temporary path, whose file atomically replaces an `OutputFile` after the block."""
+    """Yield a temporary path to write to; after the block, it atomically replaces `file`."""
     if "stdout" in click.get_current_context().meta and os.isatty(1):
         raise click.UsageError("standard output is a terminal; expected a pipe or a file")
     target = file.resolve()  # replace a symbolic link's target, not the link
@@ -134,7 +146,10 @@ def replacing(file: Path) -> Iterator[Path]:
 
 
 def file_name(_ctx: click.Context, _option: click.Parameter, file: Path | None) -> str | None:
-    """Return an option's file as text; an empty name stays empty."""
+    """Convert a file option's `Path` to text, as a click callback.
+
+    An empty value, which `Path` has turned into `.`, becomes empty again.
+    """
     return None if file is None else "" if file == Path() else str(file)
 
 
@@ -163,10 +178,10 @@ def note_flags(flags: Mapping[str, str]) -> None:
 
 
 def as_typed(text: object) -> str:
-    """Reword a path or a message in the terms that the user typed.
+    """Reword a path or an error message, so that it names what the user gave on the command line.
 
-    A temporary file becomes the name of its pipe, and a key of the configuration becomes the flag
-    that has set it.
+    An argument that names a pipe, such as `-`, is replaced by a temporary file. That file's path is
+    shown as the pipe, such as `stdin`. A key of the configuration is shown as the flag that set it.
     """
     shown, meta = str(text), click.get_current_context().meta
     for path, typed in meta.get(_TYPED, {}).items():

@@ -121,8 +121,8 @@ class Client:
         """Calls any method of the nodes, such as those of etcd's API."""
         self._commands = Batcher(self._apply)
         self.apply_typed = partial(self._apply, are_typed=True)
-        """Sends key-value commands. For another kind of machine, the server refuses them with an
-        error that names the machine.
+        """A function like `apply`, but only for key-value commands. If the server runs another kind
+        of state machine, it refuses them with an error that names that machine.
         """
         self._typed_commands = Batcher(self.apply_typed)
         self._session_commands = Batcher(partial(self._apply, are_typed=True, in_session=True))

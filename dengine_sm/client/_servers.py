@@ -27,9 +27,10 @@ _STREAMS = 100
 """The limit of streams on one connection. RFC 9113 advises servers to allow at least 100."""
 
 _LIMITS = Limits(message_bytes=256 << 20, connection_bytes=1 << 30, total_bytes=1 << 30)
-"""The client's limits on responses, which are high so that only the server refuses for size.
+"""The client's limits on the size of responses.
 
-Such a refusal then always means that the request was not carried out.
+They are set so high that any "too large" error comes from the server, which has refused the
+request. The client can then be sure that the request was not carried out.
 """
 NOTHING_DONE = {
     Status.FAILED_PRECONDITION,
@@ -52,7 +53,9 @@ They count as `is_lasting` even from a proxy or an earlier release, which do not
 _NO_LEADER = "etcdserver: no leader"
 """The message of etcd's services when the log is out of reach and no command was committed."""
 _CUT_OFF = (_NO_LEADER, "this node is cut off from the log")
-"""The status messages that etcd's protocol and ours define for a node without its log."""
+"""The error messages with which a node says that it cannot reach its shared log. The first is for
+calls of etcd's API, and the second for calls of this package's own API.
+"""
 
 
 class NodeCutOffError(ClientError):
@@ -290,10 +293,11 @@ class Servers:
         )
 
     def _failed(self, index: int, error: RpcError, refusing: set[int], writes: bool) -> ClientError:
-        """Convert a server's error to a `ClientError`, and move on to the next server if useful.
+        """Convert the error of server number `index` to a `ClientError`.
 
-        An error that another server might not give is marked `is_lasting` only once every server
-        has given a lasting error. `refusing` collects the indexes of these servers.
+        If another server might succeed, later calls try the next server first. The `ClientError` is
+        then marked `is_lasting` (retrying cannot help) only once every server has given a lasting
+        error. `refusing` collects the indexes of the servers that have given one.
         """
         if is_lasting := error.is_lasting or error.status in _OF_THE_LOGIN:
             refusing.add(index)
