@@ -35,8 +35,8 @@ from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.plugins import GROUP, Backend, find
 
 _SIGNS = {"apply", "query", "apply_chunk", "last_applied", "__getattr__"}
-"""A class that has one of these attributes is taken for a state machine, so that the loader lists
-its mistakes.
+"""The attributes by which the kit recognizes that a class is meant as a state machine. One of them
+is enough, so that an incomplete class gets a list of its mistakes instead of a general error.
 """
 
 

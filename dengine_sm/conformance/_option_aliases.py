@@ -9,17 +9,18 @@ from typing import Any
 import pytest
 
 SET_BY_ALIAS = pytest.StashKey[set[str]]()
-"""The stash key for the names of the kit's options that the tested project has set through their
-earlier, unprefixed names.
+"""The key in pytest's `config.stash` of a set of the kit's options. An option is in the set if the
+tested project has assigned it under its old name, such as `config.option.state_machine` for
+`dengine_sm_state_machine`.
 """
 
 
 def add_aliases(config: Any, aliases: Mapping[str, str]) -> None:
-    """Let some attributes of pytest's `config.option` stand for others.
+    """Make old attribute names on pytest's `config.option` forward to the new names in `aliases`.
 
-    An alias ends when the tested project adds an option of that name, which it may do during
-    collection. Copying the value to the alias would not do, because pytest would then keep the copy
-    in place of the new option's default.
+    An old name stops forwarding if the tested project adds its own option of that name, which may
+    happen as late as during collection. The values are not simply copied to the old names, because
+    pytest would then keep such a copy instead of the default of the project's option.
     """
 
     def meant(name: str) -> str:

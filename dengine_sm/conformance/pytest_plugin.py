@@ -114,11 +114,11 @@ def _seconds(text: str) -> float:
 
 
 def _subject(config: pytest.Config, flag: str) -> Any:
-    """Return the value of an option that names the plugin to test, or None if the kit ignores it.
+    """Return the value of `flag`, an option that names the plugin to test; None to ignore it.
 
-    Another project may use an unprefixed attribute such as `option.state_machine` for itself. A
-    value that was set that way counts only if the run names the kit's package or asks for a report
-    file.
+    The option can also be set under its old name, such as `config.option.state_machine`, but an
+    unrelated project may use that name for its own purposes. So a value that was set under the old
+    name counts only if pytest's arguments name the kit's package, or ask for the kit's report.
     """
     if _dest(flag) in config.stash[SET_BY_ALIAS]:
         wants_file = config.option.dengine_sm_json or config.option.dengine_sm_report

@@ -26,10 +26,10 @@ from dengine_sm.node._internal import core_of
 
 
 class TargetAgent(Agent):
-    """The agent of the check RESTORE, which does the kit's requests in another process.
+    """Uses the backup target under test on the kit's behalf, in a process of the check RESTORE.
 
-    It runs a node that writes to the backup `name`. It can also call the target directly, on a
-    second backup that `connect` opens.
+    It runs a node that writes to the backup `name`. The kit can also have it call the target's
+    methods directly, without a node. Those calls use a second backup, which `connect` opens.
     """
 
     unavailable = TargetUnavailableError
@@ -62,7 +62,7 @@ class TargetAgent(Agent):
         await asyncio.to_thread(despite_expiry, restore)
 
     async def connect(self, name: str) -> None:
-        """Open the backup on which later direct calls of the target work."""
+        """Open the backup `name`, on which the kit then calls the target without a node."""
         self._target = Retrying(self._open(name))
 
     async def open_and_list(self, name: str) -> None:

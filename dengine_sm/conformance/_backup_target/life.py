@@ -264,11 +264,17 @@ class TargetLife(Life):
         return self.rng.randbytes(100_000)
 
     async def _create_large(self, disturbed: Disturbed, name: str, other: str) -> None:
-        """Run `_create` with an object of over 8 MiB, which many stores upload in parts."""
+        """Inject a fault into the `create` of an object of over 8 MiB.
+
+        Many stores upload an object of that size in parts.
+        """
         await self._create(disturbed, name, other, 85)
 
     async def _create(self, disturbed: Disturbed, name: str, _: str, times: int = 1) -> None:
-        """Disturb a `create`, while a second caller lists, reads and creates the same name."""
+        """Inject a fault into a `create`, while a second caller competes for the same name.
+
+        The second caller lists, reads and creates that name. It must see the whole object or none.
+        """
         ours, theirs = self._content() * times, self._content()
 
         async def rival(host: Host) -> str:
@@ -292,9 +298,9 @@ class TargetLife(Life):
         self._objects[name] = digest(theirs if attempt.rival == "done" else ours)
 
     async def _create_beside(self, disturbed: Disturbed, name: str, other: str) -> None:
-        """Disturb a `create`, while a second caller opens the backup and creates another object.
+        """Inject a fault into a `create`, while a second caller creates another object.
 
-        Both objects are in the same folder.
+        The second caller first opens the backup anew. Both objects are in the same folder.
         """
 
         async def rival(host: Host) -> None:

@@ -26,7 +26,9 @@ from dengine_sm.plugins import without_secrets
 
 Open = Callable[[str], BackupTarget]
 URL = "kit://backup"
-"""The name under which a node knows the target under test."""
+"""A placeholder for the backup URL in the configuration of the kit's nodes. The kit arranges that
+this URL opens the backup target under test.
+"""
 
 
 class Retrying:
@@ -75,7 +77,7 @@ class Retrying:
 
 
 def open_scratch(url: str, name: str) -> BackupTarget:
-    """Open the backup that a URL or a path selects for a scratch name."""
+    """Open a throwaway backup for a test, at `url` with `name` in place of `{scratch}`."""
     target = open_target(url.replace(PLACEHOLDER, name))
     if type(target) is DirectoryTarget:  # this target never creates its own directory
         with storage_errors(Path(target.name), "create"):

@@ -29,13 +29,18 @@ the part.
 _WORD = re.compile(r"-?\w+(?:\.\d+)?")
 _MOST_KEYS = 8
 _EVIDENCE = 4
-"""Two parts are taken to correspond only if their values repeat at least this often. With fewer
-repetitions, they may map one to one by chance.
+"""How many repeated values are needed to conclude that a field in an old version's answers and a
+field in a new version's answers hold the same information. The fields must map one to one over many
+states, and fields whose values hardly repeat would do so by chance.
 """
 
 
 def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
-    """Yield (number of the state, name of the answer) for each part that an upgrade has lost.
+    """Yield (number of the state, name of the answer) for information that an upgrade has lost.
+
+    Answers are split into parts, such as the fields of JSON. A part is lost if the old version
+    shows it and the new version shows it after replaying the log, but its value is different after
+    the upgrade.
 
     Args:
         runs: three lists with the answers in each state: of the old version, of the new version
@@ -80,10 +85,11 @@ def _keeps(due: _Parts, observed: _Parts, path: tuple[Hashable, ...]) -> bool:
 
 
 def _parts(value: Any) -> _Parts:
-    """Split an answer into its parts, by their paths.
+    """Split a machine's answer into single values, keyed by their paths of dict keys and indexes.
 
-    The rows of a list may change their order between versions. So a row's parts are also listed
-    under each value that only this row has.
+    A new version may return a list in another order. So the values of each list item get additional
+    paths that do not depend on its index. These paths name the item by a value that no other item
+    has, such as its id.
     """
     parts: _Parts = {}
     match value := _parsed(value):
@@ -124,9 +130,10 @@ def _columns(run: Sequence[dict[str, _Parts]]) -> dict[tuple[str, tuple[Hashable
 
 
 def _pattern(column: _Column) -> tuple[int, ...]:
-    """Replace each value of a column by a number, in the order of first appearance.
+    """Number the distinct values of a sequence in the order in which they first appear.
 
-    Two columns whose values map one to one get the same numbers.
+    For example, ("a", "b", "a") and ("7", "3", "7") both give (1, 2, 1). Equal results thus mean
+    that the values of two sequences map one to one. None always gives 0.
     """
     numbers: dict[str | None, int] = {None: 0}
     return tuple(numbers.setdefault(one, len(numbers)) for one in column)

@@ -28,7 +28,9 @@ from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import StorageError
 
 _RESTART_THEN_FLUSH = 4
-"""A seed with which `work` restarts the machine and then flushes it, within the first three chunks.
+"""The random seed for `kills.work`, which applies chunks with random calls between them. With this
+seed, the machine is restarted and then flushed within the first three chunks, so even a short test
+covers that sequence.
 """
 
 

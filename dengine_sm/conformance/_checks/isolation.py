@@ -26,11 +26,11 @@ delete in one batch.
 
 
 def _directories(trial: Trial) -> list[Path]:
-    """Return five new directories: one for the tested state, and two pairs for its neighbours.
+    """Return five new directories, with names that a faulty plugin could confuse.
 
-    The first pair is for running neighbours, and the second for stopped ones. In each pair, one
-    directory's name begins with the tested directory's name, and the other has the same name in
-    another parent.
+    The first, `a/state-1`, is for the machine under test. The next two, `a/state-10` and
+    `b/state-1`, are for other machines that keep running. The last two, `a/state-11` and
+    `c/state-1`, are for stopped machines.
     """
     here = trial.directory()
     directories = [here / "state-1"]

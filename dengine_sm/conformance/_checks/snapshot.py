@@ -321,9 +321,11 @@ def _fill(
     count: int,
     item_bytes: int,
 ) -> Iterator[int]:
-    """Build a large state in a forked process, with `command` or else the workload's `grow`.
+    """Build a large state of about `count` items; this runs in a forked process.
 
-    Yield the memory of the process before the items are added, and 0 once the machine has stopped.
+    Each item is added by `command`, or by the workload's `grow` if `command` is None. So that the
+    caller can measure memory, yield the process's memory in bytes before the items are added. Yield
+    0 to signal the end.
     """
     command = command or (subject.workload.grow if subject.workload else None)
     assert command is not None
@@ -340,12 +342,15 @@ def _fill(
 
 
 def _copy(subject: Subject, directory: Path, empty: Path) -> Iterator[int]:
-    """Start on a large state, write its snapshot, and install it.
+    """Start a machine on a large state, write a snapshot, and install it in a second machine.
 
-    Yields:
-        Five sizes in bytes: the Python objects after the start; the peak of Python objects in a
-        scan of the engine; the memory of the process before the snapshot is written; the same
-        before it is installed; and the peak of Python objects before the install.
+    Five measurements of memory are yielded on the way, in bytes:
+
+    1. the size of all Python objects after the start;
+    2. their peak size during a scan of the engine, or 0 without an engine;
+    3. the memory of the process just before the snapshot is written;
+    4. the memory of the process just before the snapshot is installed;
+    5. the peak size of Python objects up to the end of writing the snapshot.
     """
     other = subject.open(empty)
     snapshot = Path(tempfile.mkdtemp(dir=directory.parent)) / "snapshot"
@@ -363,9 +368,10 @@ def _copy(subject: Subject, directory: Path, empty: Path) -> Iterator[int]:
 
 
 def _growth(process: Process) -> int:
-    """Return by how many bytes a process's memory grows at most before it yields again.
+    """Return the peak growth of another process's memory during one step of its work, in bytes.
 
-    The process must first yield the size of its memory, from which the growth is measured.
+    The process runs a generator. That must yield its memory size when the step begins, and yield
+    again when the step ends.
     """
     before: int = next(process)
     highest = before

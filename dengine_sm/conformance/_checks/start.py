@@ -106,10 +106,11 @@ def _files(directory: Path) -> dict[str, tuple[int, int]]:
 def _live(
     subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
 ) -> Iterator[tuple[str, Any, Any]]:
-    """Start and stop a machine many times, and yield (what, expected, observed) for START-2.
+    """Start and stop a machine many times; yield (what, expected, observed) to compare (START-2).
 
-    Two values of `what` are special: "held" comes with the resources that the process holds, and
-    "refused" with the result of `_fail_to_start`.
+    Two kinds of tuple are no comparisons. ("held", None, counts) has the resources that the process
+    holds after a stop, which show leaks. ("refused", None, text) describes a wrong error from a
+    start that was made to fail; the text is empty if nothing was wrong.
     """
     tempfile.tempdir = str(directory.parent)
     driver = subject.open(directory, start=False)

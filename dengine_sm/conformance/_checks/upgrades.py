@@ -93,9 +93,10 @@ def _install_stored(case: Case, snapshot: PublishedSnapshot, format: str) -> Non
 
 
 def _go_on(case: Case, upgraded: Driver, last: Entry) -> None:
-    """Compare an upgraded machine with a copy from its next snapshot, under random commands.
+    """Check that an upgraded state survives being saved and loaded by the new version.
 
-    A node may load such a snapshot at its next start.
+    A second machine installs a snapshot of `upgraded`, as a node may at its next start. Both
+    machines then get the same random commands, and must give the same answers.
     """
     reloaded = case.open(name="after the next snapshot")
     reloaded.install(*case.snapshot(upgraded))
@@ -127,7 +128,10 @@ def _answers(trial: Trial, driver: Driver, last: Entry, later: Sequence[bytes]) 
 
 @attrs.frozen
 class _Sample:
-    """The answers of both versions in the state after one history of the earlier version."""
+    """What an earlier and the new version of a machine answer after the same commands.
+
+    The earlier version has run the commands, and the new version has been upgraded from its data.
+    """
 
     history: Sequence[str]
     later: Sequence[bytes]
@@ -183,11 +187,11 @@ def _accepted_part(trial: Trial, earlier: Create, format: str, chunks: Chunks) -
 def _without_added(
     trial: Trial, earlier: Create, format: str, chunks: Chunks, added: set[bytes]
 ) -> Chunks:
-    """Return a history with empty entries for the commands that only the new version accepts.
+    """Return `chunks`, with each command that only the new version accepts made empty.
 
-    The states differ after such a command, so both versions run the history again without it. The
-    first such command of each run is put into `added`. Any other difference stays in the history,
-    as does an exception, for `_sample` to report.
+    After such a command, the two versions have different states and cannot be compared. So both
+    versions run the history repeatedly, until no such command is left. The first one found in each
+    run is put into `added`. Other differences and exceptions are left for `_sample` to report.
     """
     while indexes := _newly_accepted(trial, earlier, format, chunks):
         # The later commands may be accepted only as a consequence of the first.
@@ -218,10 +222,12 @@ def _newly_accepted(trial: Trial, earlier: Create, format: str, chunks: Chunks) 
 
 
 def _accepts_in_old_state(case: Case, earlier: Create, format: str, at: int) -> bool:
-    """Tell whether the new version accepts entry `at` in the earlier version's state before it.
+    """Tell whether the new version accepts a command in the state in which the old one rejects it.
 
-    If it does, the command is new. Otherwise the command has succeeded only because the commands
-    before it have other effects in the new version.
+    The earlier version applies the log before position `at`. The new version installs a snapshot of
+    that state, and applies the command at `at`. If it succeeds, the new version has added the
+    command. Otherwise, any success in a replay was due to changed effects of the preceding
+    commands.
     """
     new = case.open()
     if at:
@@ -322,9 +328,11 @@ def _without_reasons(results: Sequence[ApplyResult]) -> list[ApplyResult]:
 
 
 def _judge(trial: Trial, samples: Sequence[_Sample], route: str, format: str) -> None:
-    """Note a finding if the upgrade by `route`, such as from a snapshot, has lost information.
+    """Note a finding if an upgrade has lost information that the earlier version had.
 
-    Only information counts that both the earlier version and a replay on the new version show.
+    `route` says how the new version got the state, such as from an old snapshot. That state is
+    compared with the new version's replay of the log. A difference in information that the earlier
+    version never showed is only reported as not tested.
     """
     runs = [(one.old, one.new[_REPLAYED], one.new[route]) for one in samples]
     old, replayed, upgraded = ([*answers] for answers in zip(*runs, strict=True))

@@ -30,14 +30,17 @@ from dengine_sm.storage.engine import Engine
 _ROWS = 3000
 """The number of rows in a write that is interrupted."""
 _WATCHED = [b"row %05d" % number for number in (0, 1, 2, _ROWS - 1)]
-"""The keys of some rows that the interrupted write of `_ROWS` rows deletes, adds or changes."""
+"""The keys that are read around a write that is made to fail, to see whether it took effect. The
+write deletes, adds or changes each of these rows.
+"""
 _SCANNED_ROWS, _SCANNED_ROW_BYTES = 30_000, 600
 
 
 def _kill_and_expect(case: Case, process: Process, directory: Path, durable: int) -> None:
-    """Kill a process that writes to an engine, and reopen the engine in its directory.
+    """Kill a process that writes to an engine, reopen the engine, and check its rows.
 
-    The engine must show exactly one of the numbered writes, and none before number `durable`.
+    The process numbers its writes, and each write sets the rows to its number. The rows must all
+    come from one write, whose number is at least `durable`.
     """
     process.kill()
     process.wait()
@@ -60,7 +63,11 @@ def kill_during_writes(trial: Trial) -> None:
 
 
 def _write_for_ever(subject: Subject, directory: Path) -> Iterator[tuple[int, float]]:
-    """Make and flush one numbered write, yield its number and duration, and write until killed."""
+    """Keep writing to an engine until this process is killed.
+
+    Each write sets the rows to a number that identifies the write. The first write is flushed, and
+    its number and its duration in seconds are yielded, so that the caller can time the kill.
+    """
     engine = subject.open_engine(directory).engine
     first = latest_generation(engine, _ROWS, 0, "the engine after a restart") + 1
     writes = [generation(first + number, _ROWS) for number in range(3)]
@@ -99,10 +106,11 @@ def failing_writes(trial: Trial) -> Iterator[None]:
 
 
 def _write_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator[Any]:
-    """Make a write while the disk is full or I/O fails, in a forked process.
+    """Write to an engine while the disk is full or, with `is_io`, I/O fails; run it in a fork.
 
-    First yield 1, the number of a write that was flushed before the fault. After the fault, yield
-    (number of the durable write, what, expected, observed) for the caller to compare.
+    Write number 1 is made and flushed before the fault, and 1 is yielded. Write number 2 then meets
+    the fault. After it, tuples (durable, what, expected, observed) are yielded for the caller to
+    compare. `durable` is the number of the last write that must survive a kill.
     """
     inherited = set(open_paths())
     engine = subject.open_engine(directory).engine
@@ -132,9 +140,10 @@ def _write_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterato
 
 
 def _traces(engine: Engine) -> Iterator[Any]:
-    """Yield the answers of `get` and `get_many` beside those of a scan, after a failed write.
+    """After a failed write, yield comparisons of an engine's `get` and `get_many` with a scan.
 
-    The engine is then reopened, and read again. The tuples are as in `_write_with_fault`.
+    This is repeated after reopening the engine. Each tuple is (1, description, values from the
+    scan, values from the other read). The 1 is the number of the last write that was flushed.
     """
     for when in "after a failed write", "after a failed write, close() and open()":
         with suppress(Exception):

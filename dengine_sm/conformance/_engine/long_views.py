@@ -26,7 +26,9 @@ from dengine_sm.storage._model import ModelledEngine
 
 _ROWS, _TICK_S = 2500, 0.25
 _GRACE_S = 5
-"""The extra seconds for which `hold` goes on if a slow engine has not finished its writes."""
+"""The most seconds for which the test keeps its views open beyond the planned time, so that a slow
+engine can finish the planned number of writes.
+"""
 _started: WeakKeyDictionary[Trial, Process | None] = WeakKeyDictionary()
 """For each trial, the process that holds views of its engine in the background; None if that
 process could not be started.
@@ -66,9 +68,10 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
 
 
 def _effort(trial: Trial) -> tuple[float, int]:
-    """Return the seconds and the number of writes for which the profile holds views.
+    """Return for how many seconds, and across how many writes, the test keeps views open.
 
-    The three durations exceed the usual timeouts of 5 s, 30 s and 5 minutes.
+    The durations for `quick`, `standard` and `deep` just exceed timeouts that databases commonly
+    have: 5 s, 30 s and 5 minutes.
     """
     return trial.effort(6, 32, 310), trial.effort(2100, 11_000, 110_000)
 
@@ -81,9 +84,10 @@ def _hold_elsewhere(subject: Subject, directory: Path, *effort: Any) -> Iterator
 
 
 def held_views(trial: Trial, engine: ModelledEngine) -> None:
-    """Wait for the background process that holds views of the engine for seconds.
+    """Wait for the result of the test that keeps an engine's views open for seconds.
 
-    If that process has failed, repeat its test on `engine`, so that a finding names the cause.
+    That test runs in a background process, beside the other checks. If it has failed there, it is
+    repeated here on `engine`, so that a finding names the cause.
     """
     if trial not in _started:
         return
@@ -98,7 +102,11 @@ def held_views(trial: Trial, engine: ModelledEngine) -> None:
 
 
 class HoldingFixtures:
-    """The fixtures that start the process that holds views, and end it with the test class."""
+    """Pytest fixtures that run a slow test of the engine in a background process.
+
+    That test keeps views of the engine open for seconds, and the check READ-2 reports its result.
+    The process ends with the test class.
+    """
 
     @pytest.fixture(scope="class")
     @staticmethod

@@ -310,9 +310,10 @@ def generation(number: int, count: int) -> Changes:
 
 
 def generation_of(view: View, count: int, what: str) -> int:
-    """Return the number of the `generation` write whose rows a view shows; 0 if it is empty.
+    """Return the number of the test write whose rows a view shows; 0 if the view is empty.
 
-    End the check if the view shows only a part of a write.
+    Each test write, made by `generation(number, count)`, sets the rows to its own number. The check
+    fails if the view shows only a part of a write.
     """
     rows = [*view.scan(b"", None)]
     number = int(rows[0][1]) if rows else 0
@@ -322,7 +323,11 @@ def generation_of(view: View, count: int, what: str) -> int:
 
 
 def latest_generation(source: Engine | SharedReader, count: int, least: int, what: str) -> int:
-    """Return the number of the `generation` write that a new view shows; it must be >= `least`."""
+    """Open a view, and return the number of the last test write that is visible in it.
+
+    Each test write, made by `generation(number, count)`, sets the rows to its own number. The check
+    fails if the number is below `least`, or if only a part of a write is visible.
+    """
     with closing(source.view()) as view:
         number = generation_of(view, count, what)
     require(what, number >= least, f"write {least} or a later one", f"write {number}")

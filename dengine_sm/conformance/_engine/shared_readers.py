@@ -52,7 +52,11 @@ def _shown_by(view: View) -> int:
 
 
 def _latest(source: Engine | SharedReader, least: int, what: str = "a new shared view") -> int:
-    """Return the number of the `generation` write that a new view shows; it must be >= `least`."""
+    """Open a view, and return the number of the last test write that is visible in it.
+
+    Each test write sets the rows to its own number. The check fails if the number is below `least`,
+    or if only a part of a write is visible.
+    """
     return latest_generation(source, _ROWS, least, what)
 
 
@@ -65,7 +69,11 @@ def _without_a_state(case: Case, directory: Path) -> None:
 
 
 def _in_one_process(case: Case, directory: Path) -> None:
-    """Open and close a writer and readers in either order."""
+    """Check that an engine and read-only handles on its directory can share one process.
+
+    The engine and these shared readers are opened and closed in varying order, also while a view is
+    open. No file may stay open at the end.
+    """
     subject, note = case.trial.subject, case.history.append
     note("open_shared_reader(beside a writer in this process)")
     with _writer(subject, directory) as writer:

@@ -88,9 +88,10 @@ def flush_each(
 def die_at_a_change(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock], changes: int
 ) -> Iterator[None]:
-    """Apply and flush chunks, but exit abruptly after `changes` changes to the machine's files.
+    """Apply and flush chunks, and simulate a crash once the files have changed `changes` times.
 
-    The generator yields only if the machine stops before it has made that many changes.
+    The process exits without any cleanup. If the machine finishes with fewer changes to the files
+    in `directory`, the generator yields once, to tell the caller that there was no crash.
     """
     driver, seen = subject.open(directory), list[object]()
 

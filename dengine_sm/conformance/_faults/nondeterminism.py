@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 _PACKAGE = Path(__file__).parents[2]
 _KIT = str(_PACKAGE / "conformance"), str(_PACKAGE / "application/_hosted/conformance")
 _ENGINE = StoredEngine.write.__code__.co_filename
-"""The source file through which a storage engine is called. Calls below it are not reported,
-because an engine may use clocks, files and anything else.
+"""The path of the library's source file that calls storage engines. Nothing is reported as
+nondeterministic while this file is on the stack, because an engine may use clocks and files.
 """
 _UNWATCHED = {"importlib._bootstrap", "_frozen_importlib", "logging", "logging.handlers"}
 """The modules whose callees are not reported. They run a module's body or a log handler, which is
@@ -88,8 +88,8 @@ _FUNCTIONS: dict[Any, str] = {
 so that it is recognised under any imported name.
 """
 _CONVERSIONS = {time.gmtime: 1, time.asctime: 1, time.strftime: 2}
-"""The number of arguments with which each of these functions converts a given time, and reads no
-clock.
+"""Functions of `time` that read the clock only if they are given no time. Each maps to the number
+of arguments of a call that gives one: `gmtime(0)` is deterministic, but `gmtime()` is not.
 """
 _SEEDS = {random.Random.seed.__code__, random.Random.setstate.__code__}
 _LOCAL_FORMAT = re.compile(r"(.?[<>=^])?[-+ z#\d.]*n")
@@ -226,10 +226,10 @@ def _add_audit_hook() -> None:
 
 
 def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | None:
-    """Return the innermost line of the machine's own code on a stack, as `file:line in name`.
+    """Return the line of the tested machine's code that has led to a nondeterministic call.
 
-    Return None if the call is not to be reported, for example because that line has called one of
-    the `excused` packages.
+    The stack is searched outwards from `frame`, and the line is given as `file:line in name`.
+    Return None if the call is allowed, for example because one of the `excused` packages made it.
     """
     # Hypothesis reads the clock in a callback of the garbage collector, which can run anywhere.
     callbacks = [getattr(one, "__code__", None) for one in gc.callbacks]
@@ -275,7 +275,10 @@ def _is_traffic(owner: type, method: str, caller: FrameType) -> bool:
 
 
 def _is_harmless(function: Any, caller: FrameType) -> bool:
-    """Tell whether a nondeterministic function is only `math`, called by the standard library."""
+    """Tell whether this is a call of a `math` function by the standard library, which is allowed.
+
+    Such functions are otherwise reported, because their last digit depends on the platform.
+    """
     # `random.sample` and others need no exact digits.
     return function.__module__ == "math" and is_stdlib(caller.f_code.co_filename)
 
@@ -297,7 +300,11 @@ def _line_of_local_format(code: CodeType) -> int | None:
 def apply_watched(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
 ) -> Iterator[tuple[dict[str, str], set[str]]]:
-    """Apply a log under a `NondeterminismDetector`, and yield its `found` and `traffic`."""
+    """Apply chunks to a new machine, and detect its use of clocks, randomness, files and the like.
+
+    Yield one pair. Its dict maps each source of nondeterminism to the line of code that used it.
+    Its set has the lines that sent or received on a socket.
+    """
     detector = NondeterminismDetector(directory)
     with detector:  # also watches the threads that `start` begins
         driver = subject.open(directory)

@@ -40,7 +40,10 @@ after each entry, so a longer history would take too long.
 
 
 def causes_for(item: Any) -> Causes:
-    """Return the `Causes` that a test shares with those of its class and fixture parameters."""
+    """Return the `Causes` object for a pytest test, and create it on first use.
+
+    Tests share one object if they have the same class and the same fixture parameters.
+    """
     by_variant = item.parent.stash.setdefault(_OF_CLASS, {})
     if (variant := _variant(item)) not in by_variant:
         by_variant[variant] = Causes(item)
@@ -66,10 +69,10 @@ def _must_pass(item: Any) -> bool:
 
 
 class Causes:
-    """Runs the checks of one test class so that only one of them reports a plugin's first mistake.
+    """Runs the checks of one test class, so that one mistake in a plugin fails only one test.
 
-    The checks that the mistake could spoil are skipped. Only clauses count whose tests are selected
-    and expected to pass.
+    The other checks that the mistake could make fail are skipped. A test that is deselected,
+    skipped or marked `xfail` takes no part, so it cannot hide a mistake.
     """
 
     def __init__(self, item: Any) -> None:
@@ -89,18 +92,22 @@ class Causes:
         self._first_pass: FirstPass | None = None
         self._found: Finding | None = None
         self._reporter = ""
-        """The clause whose test reports the plugin's first mistake, which is `_found`."""
+        """The id of the clause whose test is to fail for `_found`, the first mistake that was found
+        in the plugin. It is empty until a mistake is found.
+        """
         self._has_failed = False
-        """Whether pytest has counted the test that reports `_found` as failed."""
+        """Whether pytest has already counted a failure for the first mistake that was found in the
+        plugin. From then on, the other checks are skipped.
+        """
 
     def _is_expected(self, clause: str) -> bool:
         return clause in self._tests and _must_pass(self._tests[clause])
 
     def run(self, trial: Trial, clause: str, check: Callable[[], None]) -> None:
-        """Run the check of a clause, and replace its findings by the one that is their cause.
+        """Run the check of a clause; if it fails, report only the mistake behind its findings.
 
-        If a mistake of the plugin is known already, the test may report that mistake or be skipped
-        instead.
+        If an earlier test has already found a mistake in the plugin, the check may not run. This
+        test then reports that mistake, or is skipped.
         """
         if not self._is_expected(clause):
             check()
@@ -136,10 +143,11 @@ class Causes:
         return self._owns_order and bool(place(self._tests[clause]) < place(self._tests[other]))
 
     def _hidden_finding(self, trial: Trial, clause: str) -> Finding | None:
-        """Run the first pass again for only this clause, and return its finding or None.
+        """Look for a violation of `clause` that an already known mistake may have hidden.
 
-        The first run has stopped at a mistake under another clause, and may have missed one under
-        this clause. That matters if the author's suite tolerates the other test's failure.
+        The short histories that precede the checks stop at their first finding, which was under
+        another clause. So they are run again here for `clause` alone. That matters if the author's
+        suite tolerates the failure of the other clause's test.
         """
         if self._found is None or clause not in _IN_FIRST_PASS or trial.logs_effects:
             return None
@@ -149,7 +157,11 @@ class Causes:
         return found and attrs.evolve(found, history=(*found.history, other))
 
     def _begin(self, trial: Trial, clause: str) -> None:
-        """Run the first pass, and make the test that reports its finding the next one."""
+        """Look for a mistake in the plugin with short histories, before the first check runs.
+
+        If they show a broken clause, the test of that clause is moved up to run next, and reports
+        it.
+        """
         coming = (one for one in self._tests if not self._is_before(one, clause))
         self._first_pass = FirstPass(trial, {*filter(self._is_expected, coming)})
         # A `Machine` needs no first pass. The library applies its entries and writes its snapshots,
@@ -173,10 +185,11 @@ class Causes:
                 items.insert(items.index(self._tests[clause]) + 1, reporter)
 
     def _cause(self, trial: Trial, clause: str) -> Finding:
-        """Return the finding to report for a check that has failed.
+        """Return the one finding that best explains why a check has failed.
 
-        That is the mistake that is known already, or what a `Diagnosis` finds in the history of the
-        check's first finding, or else that first finding itself.
+        A mistake that was found in the plugin earlier takes precedence. Otherwise a `Diagnosis`
+        replays the failed history to find the root cause. If it finds none, the check's own first
+        finding is returned.
         """
         finding = next(iter(trial.findings.values()))
         # The test that reports the known mistake has yet to run, perhaps in another worker.
@@ -212,10 +225,11 @@ class Causes:
         self._has_failed = self._found is not None and self._session.testsfailed > failures_before
 
     def _qualify_pass(self, trial: Trial, clause: str) -> None:
-        """Add the first pass's warning to a check that has passed.
+        """If there is a reason to, add a warning to a passed check, or mark it as not tested.
 
-        Mark the check as not tested instead if the workload is too weak to show its clause, for
-        example because no command was accepted.
+        The reasons come from the short histories that ran before the checks. They may have left a
+        warning for this clause. They may also show that the workload is too weak to test the
+        clause, for example because no command was accepted.
         """
         assert self._first_pass is not None
         if warning := self._first_pass.warnings.get(clause):

@@ -31,7 +31,11 @@ _PLAIN_TIME = Entry(0, 1, FIRST_TIME_MS, 1, b"")
 
 
 class Diagnosis:
-    """Runs the first pass's tests on one history, and ignores findings outside of `clauses`."""
+    """Finds which clause of the contract a machine breaks on one history of commands.
+
+    Each test method reruns the history with one circumstance changed, such as reads between the
+    entries, so the first test that fails names the cause. Only findings under `clauses` count.
+    """
 
     def __init__(self, trial: Trial, history: History, clauses: Container[str]) -> None:
         self._trial, self._history, self._clauses = trial, history, clauses
@@ -51,8 +55,8 @@ class Diagnosis:
         """
         self._state: dict[str, Any] = {}
         self.states: list[dict[str, Any]] = []
-        """The answers of all reads before the first entry and after each entry, as `with_reads` saw
-        them.
+        """The machine's state before the first entry and after each entry, as the answers of all
+        reads. The test `with_reads` fills this list.
         """
 
     def run(self, tests: Sequence[_Test]) -> tuple[_Test, Finding] | None:
@@ -102,7 +106,11 @@ class Diagnosis:
             case.expect_same("another instance gets no command, but shares the state", empty, now)
 
     def _one_by_one(self) -> list[EntryBlock]:
-        """Return the log in chunks such that the author's code gets one entry in each call."""
+        """Return the log in chunks of one entry each.
+
+        The chunks of a `SimpleStateMachine` are not split, because its `apply` gets single commands
+        anyway.
+        """
         if isinstance(self._trial.unstarted, Adapter):
             return self._chunks
         return [EntryBlock.of([entry]) for entry in self.log]
@@ -162,8 +170,9 @@ class Diagnosis:
     def still_rejections(self) -> list[int]:
         """Return the positions in `self.log` of the rejected commands that must change nothing.
 
-        These follow an accepted command, and come before the time first advances. At a later time,
-        the entry's time alone could change the state.
+        Only rejections after the first accepted command count, and only until the log's time first
+        advances. An entry with a later time could change the state even though its command is
+        rejected, for example by letting something expire.
         """
         places, has_begun = [], False
         for at, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
@@ -174,7 +183,10 @@ class Diagnosis:
         return places
 
     def in_chunks(self, case: Case) -> None:
-        """Test that longer chunks give the same results and state, and a snapshot's checksum."""
+        """Test that applying many entries at once gives the same results and state as one by one.
+
+        Afterwards, `last_applied()` and the checksum of a snapshot are checked too.
+        """
         if isinstance(self._trial.unstarted, Adapter):  # its class only ever gets single commands
             return
         driver = case.open()

@@ -26,13 +26,18 @@ class History:
 
     steps: Steps
     queries: Sequence[bytes] = ()
-    """Extra queries for the items of this history that the workload's queries do not name."""
+    """Queries to ask besides the workload's own. They read the items that this history adds under
+    new names.
+    """
     uses_processes: bool = False
     """Whether the history also gets the tests that need another process, which cost more time."""
 
 
 class Histories:
-    """Draws the histories of one trial; the caller adds the results of each to `tally`."""
+    """Generates the short histories of commands that the kit runs before its checks.
+
+    The caller records in `tally` which commands were accepted, and later histories prefer those.
+    """
 
     def __init__(self, trial: Trial, tally: Tally) -> None:
         self._tally = tally
@@ -58,11 +63,14 @@ class Histories:
             yield History(steps, uses_processes=size > 50)
 
     def with_many_items(self) -> Iterator[History]:
-        """Yield histories that repeat the accepted examples with a dozen new values in one field.
+        """Yield histories that fill the state with many items, made from the example commands.
 
-        The other fields stay, so different keys get equal values. Each example runs for all values
-        before the next example, which may delete the items. The last history only repeats examples
-        many times after a reload, to exceed a capacity.
+        Each history replaces one value in the accepted examples, such as a name, by a dozen similar
+        values. The other fields stay, so different keys get equal values. All variants of an
+        example run before the next example, which may delete the items.
+
+        The last history instead repeats unchanged examples many times, to exceed any fixed
+        capacity.
         """
         accepted = [one for one, reason in self._tally.commands.items() if reason is None]
         examples = ([one for one in self._examples if one in accepted] or accepted)[:12]
@@ -106,10 +114,11 @@ class Histories:
     def _steps(
         self, still: Sequence[bytes], later: Sequence[bytes] = (), time_ms: int = FIRST_TIME_MS
     ) -> list[Entry | None]:
-        """Return a history of the commands `still` at one time, and then `later` while time passes.
+        """Turn commands into the entries of a history.
 
-        None, which stands for a reload of the replicas, is inserted twice at random, and at the
-        end.
+        The commands in `still` all get the time `time_ms`. The commands in `later` follow, with
+        random waits between them. A None is inserted at two random places and at the end. It marks
+        where replicas restart or install a snapshot.
         """
         settings = [command for chunk in self._trial.with_settings([]) for command, _ in chunk]
         steps, waited_ms = self._entries([*settings, *still], time_ms), 0

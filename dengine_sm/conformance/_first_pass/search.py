@@ -29,13 +29,16 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError
 
 _MOST_LISTED = 3
-"""The number of rejected commands that the report shows if a workload has a Hypothesis strategy
-instead of examples, and no command was accepted.
+"""The most rejected commands that the report lists if the machine has accepted no command at all.
+The limit applies only to generated commands; the author's own examples are all listed.
 """
 
 
 class FirstPass:
-    """Runs the short histories that precede the checks, until one of `clauses` has a finding."""
+    """A quick search for a plugin's first mistake, which runs before the kit's full checks.
+
+    It applies short histories of commands, and stops at the first finding under one of `clauses`.
+    """
 
     def __init__(self, trial: Trial, clauses: Container[str] = CLAUSES) -> None:
         self._trial, self._clauses, self.tally = trial, clauses, Tally()
@@ -114,7 +117,11 @@ class FirstPass:
                     )
 
     def _ask(self, driver: Driver, states: Sequence[Mapping[str, Any]]) -> None:
-        """Note in the tally which queries were answered in any of `states`, and why others fail."""
+        """Record in `self.tally`, for each of the workload's queries, whether it was ever answered.
+
+        `states` has the answers of earlier reads. Each query is also asked on `driver`, to get the
+        text of its error.
+        """
         for query in self._trial.workload.queries:
             (name,) = query_reads([query])
             if any(state[name] is not QueryError for state in states):
@@ -130,7 +137,11 @@ class FirstPass:
                     self.warnings.setdefault("READ-5", (what, "raise Rejected if that is meant"))
 
     def summary(self) -> dict[str, Any]:
-        """Return the report's field `exercised`: counts, and the examples that always failed."""
+        """Return what the short histories have covered, for the field `exercised` of the report.
+
+        The dict has counts of commands, states and snapshots. It also lists the commands that were
+        never accepted and the queries that were never answered, each with the reason.
+        """
         tally, trial = self.tally, self._trial
         examples = trial.given_examples or (
             [] if tally.accepted else [*tally.commands][:_MOST_LISTED]

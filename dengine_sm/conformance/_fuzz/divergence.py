@@ -50,10 +50,10 @@ def shortened(steps: list[T], fails: Callable[[list[T]], object]) -> list[T]:
 
 
 def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Finding | None:
-    """Shrink a failed history of replicas, and return the finding of the shortest one.
+    """Shrink a history in which replicas disagreed or raised, and return the shorter finding.
 
-    Return None if the machine logs effects, or if the failure does not recur with one entry in each
-    chunk.
+    Return None if the history cannot be shrunk. That is so if the failure does not recur with one
+    entry in each chunk, or if the log holds the effects of commands, as that of a `Machine` does.
     """
     trial = case.trial
     # A log of effects cannot be shrunk, because each effect needs all effects before it.

@@ -36,7 +36,11 @@ def at_once(*chunks: Sequence[bytes]) -> Chunks:
 
 
 def find_examples(trial: Trial) -> list[Example]:
-    """Return each field of each kind of command; accepted commands and outer fields come first."""
+    """Run random commands of the workload, and return the fields in them that the kit can vary.
+
+    There is one `Example` for each field of each kind of command, such as the amount of a deposit.
+    Fields of accepted commands come first, and outer fields come before nested ones.
+    """
     rng = random.Random(trial.seed)  # noqa: S311 - no secret
     runs: list[tuple[Sequence[bytes], bytes, bool]] = []
     for _ in range(_HISTORIES):
@@ -88,7 +92,11 @@ def by_kind(commands: Sequence[bytes]) -> list[list[bytes]]:
 
 
 def _labels(command: bytes, fields: Sequence[CommandField]) -> list[Any]:
-    """Return the parts of a command that may name its kind."""
+    """Return the parts of a command that may be its verb, such as `add`.
+
+    For words or raw bytes, that is the command's beginning. For JSON or CBOR, they are the
+    top-level fields that hold a text, come first in a list, or are named `op` or `type`.
+    """
     if not fields or fields[0].form in ("word", "raw"):
         return [command[:3] if command[:3].isalpha() else command[:1]]
     outer = [field for field in fields if len(field.path) == 2]

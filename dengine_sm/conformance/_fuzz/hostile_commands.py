@@ -24,7 +24,11 @@ state.
 
 
 def attack_each_field(trial: Trial) -> None:
-    """Put each hostile value into each field of a command, in a state that accepts the original."""
+    """Apply variants of the workload's commands that each have a hostile value in one field.
+
+    Hostile values are wrong types, huge numbers and the like. The commands that preceded the
+    original command run first, so that a variant is not rejected merely for lack of state.
+    """
     examples = [one for one in trial.examples if one.field.form != "raw"]
     examples = examples[: trial.effort(32, 200, 3000)]
     # Raw fields are all taken, because each has only a few mutants.
@@ -105,7 +109,11 @@ def attack_within_chunks(trial: Trial) -> None:
 
 
 def attack_at_once(trial: Trial) -> None:
-    """Mix hostile commands into one history, for a machine whose parser is the library's."""
+    """Apply one long history that mixes malformed commands with valid ones.
+
+    This is cheaper than attacking each field separately. It is used for machines whose commands
+    this library parses, such as a `Machine`.
+    """
     rng, count = trial.rng, trial.if_fast(trial.effort(150, 3000, 30_000))
     originals = rng.choices(trial.commands, k=count // 10)
     mutants = [*chain.from_iterable(map(truncations, originals))]

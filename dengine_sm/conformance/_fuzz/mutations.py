@@ -104,7 +104,11 @@ class CommandField:
     after: bytes
 
     def holding(self, value: str | bytes | int) -> bytes:
-        """Return the command with `value` in this field; a raw field takes a number."""
+        """Return the command with `value` in this field.
+
+        If the field is a run of raw bytes, `value` must be a number, and is cut to the field's
+        size.
+        """
         if self.form == "raw":
             size = len(self.value)
             return self.before + int.to_bytes(int(value) % 256**size, size) + self.after

@@ -31,16 +31,19 @@ _MOST_OBJECTS, _MOST_ITEMS = 2000, 200
 
 
 _States = dict[frozenset[tuple[str, int]], list[Chunks]]
-"""Histories, grouped by how a reloaded copy differs after them. A key has the path of each
-attribute that differs, with the rough number of its differences.
+"""Histories, grouped by how the machine's Python objects change when it is saved and loaded after
+the history. A key is a set of pairs: the path of an attribute that has changed, and the rough
+number of its changes.
 """
 
 
 def reload_and_probe(trial: Trial) -> None:
-    """Reload many states from snapshots, and probe them with commands for a changed answer.
+    """Search for a rare state in which a machine answers differently after it is saved and loaded.
 
-    The states are grouped by how their Python objects differ after the reload, and each group gets
-    the same number of probes.
+    Many states are reloaded, and grouped by how the reload has changed their Python objects.
+    Further commands then run on the original and the reloaded machine, and the answers are
+    compared. Each group gets equally many runs, so that rare changes are tried as often as common
+    ones.
     """
     states: _States = defaultdict(list)
     changing: set[int] = set()
@@ -76,7 +79,9 @@ def _reload_each(chunks: Chunks, states: _States, case: Case, replicas: Replicas
 def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
     """Build a state, reload the replicas, and compare their answers to further commands.
 
-    `changing` collects the positions in `trial.kinds` of the kinds of command that change a state.
+    `changing` remembers, across calls, which kinds of command were seen to change the state, as
+    indexes into `trial.kinds`. The other kinds run first, while the state is still as it was
+    loaded.
     """
     rng, kinds = case.trial.rng, case.trial.kinds
     replicas.apply(EntryBlock.of(case.log))

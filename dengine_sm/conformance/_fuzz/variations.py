@@ -30,7 +30,10 @@ def ordinary_fields(command: bytes) -> list[CommandField]:
 
 
 def text_of(field: CommandField) -> str:
-    """Return a field's value as text, so that a word compares equal to a JSON string or number."""
+    """Return a field's value as text, so that values compare equal across encodings.
+
+    For example, the word `5` in a text command and the number 5 in a JSON command both give "5".
+    """
     if field.form == "raw":
         return str(field.value[0])
     if isinstance(field.value, bytes):
@@ -80,7 +83,8 @@ def values_in(commands: Iterable[bytes]) -> list[str]:
 def varied(examples: Sequence[bytes]) -> list[bytes]:
     """Return variants of the example commands, and about as many copies of the examples.
 
-    The variants draw from only a few new values, so that they use the same items.
+    A variant has other values in one or two fields. The values come from a small pool, so that
+    different commands often refer to the same item, such as one account.
     """
     rng, known, variants = Random(0), values_in(examples), []  # noqa: S311 - no secret
     for command in rng.choices(examples, k=_MOST_VARIANTS):

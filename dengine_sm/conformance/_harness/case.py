@@ -53,13 +53,16 @@ class Case:
         self.findings: list[Finding] = []
         self.history: list[str] = []
         self.answers: list[tuple[Entry, ApplyResult | None]] = []
-        """Each command with its result, or with None if it was refused. The list is filled only for
-        a machine that logs effects.
+        """Each command with its result, or with None if it could not be parsed. The list is filled
+        only if the log holds the effects of commands instead of the commands, as for a `Machine`.
         """
         self.chunks: list[EntryBlock] = []
         self.log: list[Entry] = []
         self._commands: dict[bytes, bytes | None] = {}
-        """Maps each effect to the command that caused it."""
+        """Maps the data of each log entry to the command that produced it, for a machine that logs
+        the effects of commands, such as a `Machine`. If a command produced several entries, all but
+        the last map to None.
+        """
         self._drivers: list[Driver] = []
         self._engines: list[ModelledEngine] = []
         if isinstance(chunks, Case):
@@ -79,7 +82,11 @@ class Case:
         self.due = Oracle(self._new_model, self.log)
 
     def _evaluate(self, chunks: Iterable[EntryBlock]) -> None:
-        """Run the commands once, and take the entries that they cause as the log."""
+        """Build this case's log for a machine that logs the effects of commands, like a `Machine`.
+
+        The commands run once on a reference machine, and the entries that they produce become the
+        log.
+        """
         driver, new_model = self.open(), self.trial.workload.model
         model = new_model() if new_model else None
         with closing(EffectLog(driver, self.trial.directory())) as reference:
@@ -104,7 +111,11 @@ class Case:
         self.history = []
 
     def describe(self, data: bytes) -> str:
-        """Return an entry's data in readable words; an effect is described by its command."""
+        """Return a log entry's data in readable words.
+
+        If the entry holds the changes that a command made, the words are "the effect of" that
+        command.
+        """
         command = self._commands.get(data, data)
         if command is None:
             return "an entry of the evaluator"
@@ -180,7 +191,10 @@ class Case:
             self.history.append(line)
 
     def note_log(self, chunks: Iterable[Sequence[Entry]]) -> None:
-        """Add a line to the history for each chunk that a machine outside this case has applied."""
+        """Add a line for each chunk to the history that findings show, without applying anything.
+
+        This is for chunks that were applied elsewhere, such as in another process.
+        """
         has_four_methods = isinstance(self.trial.unstarted, Adapter)
         self.history += [ChunkCall.of(chunk, has_four_methods) for chunk in chunks]
 
@@ -370,16 +384,16 @@ class Oracle:
 
 @attrs.frozen
 class _OneByOne:
-    """A model that is a second machine under test, which gets one entry at a time.
+    """Supplies expected values from a second instance of the tested machine, fed single entries.
 
-    It gives the expected values if the workload has no model, and the expected answers of the
-    workload's queries.
+    If the workload has a model of its own, that model's values take precedence. The second instance
+    then supplies only what the model lacks, such as the answers of queries.
     """
 
     driver: Driver
     model: Model | None
-    """The workload's own model, or None. With a model, `driver` supplies only the answers that the
-    model lacks, such as those of queries.
+    """The model with which the workload predicts results and reads, or None if it has none. Its
+    predictions take precedence over the answers of the machine in `driver`.
     """
 
     def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:

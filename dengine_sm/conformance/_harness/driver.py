@@ -87,7 +87,7 @@ class Driver:
         self.finish(self.machine.stop())
 
     def restart(self) -> None:
-        """Stop and start the machine, so that it cannot answer from memory."""
+        """Stop the machine and start it again, so that later reads show what it has stored."""
         self.stop()
         self.start()
 

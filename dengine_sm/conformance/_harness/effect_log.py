@@ -18,7 +18,10 @@ from dengine_sm.errors import CorruptionError
 
 
 class EffectLog:
-    """Stands in for the node that an evaluator calls (`EvaluationHost`); its log is a list.
+    """A stand-in for a node, which runs commands and keeps the resulting log entries in a list.
+
+    A `Machine` logs the effects of its commands instead of the commands. The evaluator that
+    computes those effects needs a node (an `EvaluationHost`), and gets this object instead.
 
     Args:
         driver: the reference machine, which has started.
@@ -37,10 +40,11 @@ class EffectLog:
         self._evaluator: Evaluator | None = None
 
     def evaluate(self, command: Entry) -> ApplyResult | None:
-        """Run a command on the reference machine; return its result, or None if it is refused.
+        """Run a command on the reference machine; return its result, or None if it does not parse.
 
-        At least one entry is appended, with the term and the times of `command`. A refused command
-        is appended unchanged, so that machines meet it as a malformed entry.
+        At least one entry is appended to `self.entries`, with the term and the times of `command`.
+        A command that does not parse is appended as it is, to test how machines treat a malformed
+        entry.
         """
         self._like = command
         return self._driver.run(self._evaluate(command.data))
@@ -85,7 +89,7 @@ class EffectLog:
         return result
 
     def is_rebuilding(self) -> bool:
-        """Return False: the machine is never replaced."""
+        """Return False: unlike a real node, this stand-in never rebuilds the machine's state."""
         return False
 
     async def wait_applied(self, index: int) -> None:

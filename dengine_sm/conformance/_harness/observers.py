@@ -26,7 +26,10 @@ any two lines of the machine's code.
 
 @attrs.frozen
 class Observation:
-    """The result of one read, between two calls of `last_applied()`."""
+    """The result of one read that a thread made while entries were being applied.
+
+    `before` and `after` are the machine's `last_applied()` just before and just after the read.
+    """
 
     name: str
     before: LogId

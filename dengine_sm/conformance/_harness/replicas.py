@@ -15,7 +15,9 @@ _INSTALLED = "a replica that installed a snapshot"
 
 
 class Replicas:
-    """Machines that apply the same entries, and must agree although some of them are reloaded.
+    """Several instances of the machine under test, which get the same entries and must agree.
+
+    One instance keeps running. The others are restarted or rebuilt from a snapshot along the way.
 
     Args:
         case: the case that takes the findings.
@@ -69,9 +71,10 @@ class Replicas:
         self.apply(EntryBlock(last.index + 1, last.term, [times], [b""]))
 
     def is_still(self) -> bool:
-        """Tell whether the next entry from `propose` can change the state only by its command.
+        """Tell whether time alone cannot change the state when `propose` applies its next entry.
 
-        That holds if an earlier entry has the same time, and no deadline of the machine is due.
+        That holds if an entry with the same time was applied already, and no deadline of the
+        machine is due. A rejected command must then leave the state exactly as it was.
         """
         return self._last.index > 0 and not self.steady.is_due(self._last.elapsed_ms)
 
@@ -88,9 +91,10 @@ class Replicas:
             self._case.expect_same(f"the state of {name}", due, self.state(other))
 
     def renew(self) -> None:
-        """Restart one replica, replace the other from a new snapshot, and compare the states.
+        """Reload the replicas, and compare them with `steady`, the machine that keeps running.
 
-        There is a replica to restart only if the machine's state survives a restart.
+        One replica is replaced by a new machine that installs a snapshot of `steady`. If the state
+        survives a restart, a second replica is restarted.
         """
         case = self._case
         self.steps.append(None)
@@ -110,9 +114,10 @@ class Replicas:
 
 
 def lost_attributes(saved: Driver, loaded: Driver) -> str:
-    """Describe up to three attributes that differ after `save` and `load`; empty if none does.
+    """Describe up to three attributes that differ between a machine and one that loaded its state.
 
-    A node would warn of the same attributes. Only a class with four methods is examined.
+    A node would warn of the same attributes. The text is empty if none differs, or if the machine
+    is not written with `save` and `load`, as a `SimpleStateMachine` is.
     """
     if not saved.has_four_methods:
         return ""

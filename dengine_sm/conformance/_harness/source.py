@@ -30,8 +30,9 @@ _METHODS = {
     "DET-1": ("apply query", "apply_chunk", "write"),
     "": ("apply", "apply_chunk", "write"),
 }
-"""The names of the methods that are responsible for a clause, by a prefix of the clause's id. The
-three strings are for a class with four methods, for a full `StateMachine`, and for an engine.
+"""The methods whose source a finding points to, by a prefix of the id of the broken clause. Each
+value has three lists of names, separated by spaces: for a `SimpleStateMachine`, for a full
+`StateMachine`, and for an engine.
 """
 
 

@@ -121,16 +121,17 @@ def _answer(method: str, argument: bytes, machine: Any) -> Any:
 
 
 def engine_of(machine: Any) -> Any:
-    """Return the storage engine of a machine; None if it has none, or an `ExternalEngine`.
+    """Return the storage engine of a machine, or None if it has no engine that the kit can test.
 
-    An `ExternalEngine` adapts an old store, whose storage no node manages.
+    An `ExternalEngine` gives None too. It only wraps storage that was written for an earlier API,
+    and that no node manages.
     """
     engine = attribute(machine, "storage_engine")  # this property of `SupportsEngine` may raise
     return None if isinstance(engine, ExternalEngine) else engine
 
 
 def installed_subject(name: str, options: Mapping[str, Any]) -> Subject:
-    """Return the subject for an installed backend."""
+    """Return the installed backend `name` as a `Subject`, the kit's description of what to test."""
     backend = find(Backend, name)
     structured = structure_options(backend, dict(options))
     workload: Any = backend.workload

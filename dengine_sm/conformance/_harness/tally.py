@@ -31,7 +31,10 @@ class Tally:
             self.commands[command] = reason
 
     def summary(self) -> dict[str, Any]:
-        """Return the counts for the report's field `exercised`; its two lists are empty."""
+        """Return the counts of commands, states and snapshots, for the report's field `exercised`.
+
+        The lists `never_accepted` and `never_answered` are included, but are always empty.
+        """
         return {
             "accepted": self.accepted,
             "rejected": self.rejected,

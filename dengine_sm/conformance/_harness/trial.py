@@ -68,8 +68,9 @@ class Trial(BaseTrial):
         commands = self.workload.commands
         self.given_examples = [*commands] if isinstance(commands, Sequence) else []
         self.run_check: Callable[[Trial, str, Callable[[], None]], None] = lambda _, __, run: run()
-        """The function that runs the check of a clause. The fixture `trial` sets it to
-        `Causes.run`, so that the checks of one test class report a common cause only once.
+        """The function through which each check is run. By default it just calls the check. The
+        pytest fixture `trial` replaces it by `Causes.run`, so that one mistake in a plugin fails
+        only one test.
         """
         self.shrinking_s = 2.0
         """The time to look for a shorter history, for each finding."""
@@ -101,9 +102,10 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def has_engine(self) -> bool:
-        """Whether the machine has a storage engine to test.
+        """Whether the machine has a storage engine that the kit should test directly.
 
-        The `MemoryEngine`, which a `Machine` has by default, counts only in a key-value machine.
+        The built-in `MemoryEngine` is tested only under a key-value machine, and not under a
+        `Machine`, which uses it by default.
         """
         engine = engine_of(self.unstarted)
         return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
@@ -119,7 +121,10 @@ class Trial(BaseTrial):
 
     @property
     def logs_effects(self) -> bool:
-        """Whether the machine evaluates commands, and logs what they change."""
+        """Whether the machine's log holds the changes that commands made, instead of the commands.
+
+        That is so for a `Machine`: a command runs once, and replicas only apply its changes.
+        """
         return offered(self.unstarted, SupportsEvaluation) is not None
 
     def describe(self, command: bytes) -> str:
@@ -149,10 +154,11 @@ class Trial(BaseTrial):
         return directory
 
     def retire_copy(self, directory: Path) -> None:
-        """Delete the large files in a copy of a state's directory, to free space.
+        """Free disk space by deleting the large files in a copy of a state's directory.
 
-        The small files stay until `discard`. They may name tables on a server, which `discard` has
-        to destroy, but which the original state still uses.
+        The small files stay, because they may name the state's tables on a database server, which
+        `discard` must find and destroy at the end. The tables cannot be destroyed now, because the
+        original directory still uses them.
         """
         for path in list(directory.rglob("*")):
             if path.is_file() and path.stat().st_size > _SMALL_BYTES:
@@ -241,7 +247,11 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def single_commands(self) -> list[bytes]:
-        """The workload's example commands and their variants, or commands drawn one by one."""
+        """Commands that were generated independently of each other, not as one history.
+
+        They are the workload's examples and variants of them, or else draws from its Hypothesis
+        strategy.
+        """
         if self.given_examples:
             return varied(self.given_examples)
         return _drawn(self.strategy, 60 if self.is_key_value else 200, self.seed)
@@ -270,7 +280,10 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def examples(self) -> list[Example]:
-        """The fields of the workload's commands, each with the commands that ran before it."""
+        """The fields that the kit can vary in the workload's commands, such as an amount.
+
+        Each `Example` has a field, its command, and the earlier commands that set up the state.
+        """
         return find_examples(self)
 
     @functools.cached_property
@@ -321,7 +334,10 @@ class Trial(BaseTrial):
         return shortest
 
     def with_settings(self, chunks: Chunks) -> Chunks:
-        """Prefix a history with the machine's settings command, if any, as a node's log begins."""
+        """Return `chunks`, preceded by the command that stores the machine's settings, if any.
+
+        A real node commits that command before any other; see `SupportsSettings`.
+        """
         return [*self._settings, *chunks]
 
     @property

@@ -56,10 +56,11 @@ class Watchdog:
 
 
 def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[FrameType]]]:
-    """Yield a key for each thing that the kit waits for, with the frames to blame for a hang.
+    """Yield (key, frames) for each call in progress that could be hanging.
 
-    `tops` has the innermost frame of each thread. A key stays the same from one sample to the next
-    while there is no progress.
+    `tops` has the innermost stack frame of each thread. A key stays equal for as long as its call
+    makes no progress, so a key that persists over several samples means a hang. The frames then say
+    which code to name in the report.
     """
     calls, main = [], []
     for thread, top in tops.items():

@@ -37,7 +37,10 @@ def digest(data: bytes | None) -> str:
 
 
 def config_of(directory: Path, backup: str = "") -> NodeConfig:
-    """Configure a node whose state is in memory, so that each start depends on the log."""
+    """Return the configuration of a test node that keeps its state only in memory.
+
+    Each start must then rebuild the state from the log and snapshots, which exercises the plugin.
+    """
     return NodeConfig(
         node=NodeSection(name=directory.name, data_dir=directory),
         state_machine=StateMachineSection("memory"),
@@ -65,7 +68,9 @@ class Agent:
     unavailable: type[Exception]
     """The error by which the plugin asks for a retry."""
     facts: tuple[type[Exception], ...]
-    """The errors by which the plugin states a fact about its data, such as a missing object."""
+    """The exceptions that are answers of the plugin rather than failures, such as
+    `ObjectMissingError`.
+    """
     node: Node
 
     def build(self, directory: Path) -> Node:
@@ -77,7 +82,10 @@ class Agent:
         raise NotImplementedError
 
     async def carry_on(self) -> None:
-        """Make a node's routine calls, to test that the connection of `once` survives a fault."""
+        """Make a few ordinary calls of the plugin, to test that it still works after a fault.
+
+        A subclass makes them on the connection that got the fault. By default, nothing is called.
+        """
 
     def outcome_of(self, error: Exception) -> str:
         """Return what a node concludes from an error of the plugin; see `Attempt.outcome`."""
@@ -97,7 +105,10 @@ class Agent:
         return [one.succeeded for one in await asyncio.gather(*map(self.node.propose, commands))]
 
     async def give_up(self, commands: list[bytes]) -> None:
-        """Start a write and a read for each command, and cancel them after ever longer delays."""
+        """Test cancellation: for each command, start a write and a read, and cancel both.
+
+        The delay before the cancellation triples from one command to the next.
+        """
         for turns, command in enumerate(commands):
             calls = asyncio.gather(self.write([command]), self.state(), return_exceptions=True)
             for _ in range(3**turns):
@@ -106,7 +117,10 @@ class Agent:
             await asyncio.gather(calls, return_exceptions=True)
 
     async def state(self) -> dict[bytes, str]:
-        """Read all keys, linearizably; the version shows a command that was applied twice."""
+        """Return a digest of each key's value, with the key's version, by a linearizable read.
+
+        The version counts the writes of a key, so it reveals a command that was applied twice.
+        """
         entries = (await self.node.range(Range(b"a", b"z"))).entries
         return {one.key: f"{digest(one.value)}, version {one.version}" for one in entries}
 
@@ -124,7 +138,11 @@ class Agent:
         self._tripwire = Tripwire()
 
     async def attempt(self, fault: str, point: int, is_opaque: bool, *request: Any) -> list[Any]:
-        """Call the plugin with a fault at an I/O operation; return the fields of an `Attempt`."""
+        """Call the plugin once, and inject `fault` before its I/O operation number `point`.
+
+        `request` is the method's name and its arguments. Return the outcome, the result or the
+        error's text, and the names of the I/O operations that the call made.
+        """
         call, has_ended = asyncio.create_task(self.once(*request)), threading.Event()
         room = resource.getrlimit(resource.RLIMIT_FSIZE)
         actions: dict[str, Action] = {

@@ -41,18 +41,19 @@ class Attempt:
     """How a call with a fault has ended."""
 
     outcome: str
-    """The name of an error that states a fact, such as `PurgedError`, or one of these words:
+    """How the call ended, as one of these texts:
 
-    returned: `value` is the call's result. For any other outcome, `value` describes the error.
-    in doubt: the call may have taken effect.
-    refused: the call has certainly changed nothing.
-    broke: the call raised an error after which a node does not retry.
+    - "returned": it succeeded, and `value` is its result. Otherwise `value` describes the error.
+    - "in doubt": it failed, but may have taken effect.
+    - "refused": it failed, and has certainly changed nothing.
+    - "broke": it raised an error after which a node does not retry.
+    - The name of an exception that is an answer rather than a failure, such as "PurgedError".
     """
     value: Any = None
     operations: Sequence[str] = ()
     rival: Any = None
-    """The result of the competing calls (the rival) that ran during or after the call with the
-    fault.
+    """The result that a second caller got. That caller competes with the call that has the fault,
+    and runs while that call is paused, or else after it.
     """
     has_raced: bool = False
     """Whether the competing calls (the rival) began while the call with the fault was paused."""
@@ -66,11 +67,12 @@ Rival = Callable[[Host], Coroutine[Any, Any, Any]]
 
 
 class Disturbed(Protocol):
-    """A function that makes one call of the plugin with an injected fault, and judges its outcome.
+    """A function that calls the plugin once with an injected fault, and checks how the call ends.
 
-    `rival` makes competing calls while the call is paused, or else after it. `may_raise` names an
-    error that the call may always raise. `in_a_race` names an error that it may raise only if the
-    rival ran during the call.
+    `call` is the method's name and its arguments. `rival` acts as a competing second caller. It
+    runs while the fault pauses the call, or else afterwards. `may_raise` names an exception that
+    the call is allowed to raise. `in_a_race` names one that is allowed only if `rival` ran during
+    the call.
     """
 
     async def __call__(
@@ -110,7 +112,7 @@ class Life:
         raise NotImplementedError
 
     async def connect(self, host: Host) -> None:
-        """Prepare the agent of `host` for direct calls of the plugin."""
+        """Have the test process `host` open the plugin, so the kit can call it without a node."""
         raise NotImplementedError
 
     async def begin(self) -> None:
@@ -149,9 +151,10 @@ class Life:
         return host
 
     def puts(self, *sizes: int) -> dict[bytes, bytes]:
-        """Return a `Put` of a random value under a new key for each size, by key.
+        """Return new `Put` commands by their keys, one with a random value of each of `sizes`.
 
-        The commands count as in doubt until a node acknowledges them or shows their keys.
+        The commands are also remembered as unacknowledged. If a write is interrupted but its key
+        later appears on a node, the reference replica can then be given the same command.
         """
         values = {b"key %d" % next(self.numbers): self.rng.randbytes(size) for size in sizes}
         commands = {key: encode_command(Put(key, value)) for key, value in values.items()}
@@ -159,15 +162,19 @@ class Life:
         return commands
 
     async def commit(self, host: Host, commands: dict[bytes, bytes]) -> None:
-        """Commit commands from `puts` on a node, then on the reference replica; compare results."""
+        """Commit commands on the node of `host` and on the reference replica; compare the results.
+
+        `commands` must be a dict that `self.puts` has returned.
+        """
         observed = await host.ask("write", [*commands.values()])
         expected = await self.twin.ask("write", [self._in_doubt.pop(key) for key in commands])
         expect("the results of commands, beside the reference replica's", expected, observed)
 
     async def compare(self, host: Host, what: str) -> None:
-        """Expect the node of `host` to have the state of the reference replica.
+        """Expect the node of `host` to have the same state as the reference replica.
 
-        The reference replica first gets those unacknowledged commands whose keys the node shows.
+        A write that was never acknowledged may still have been committed. So if the node has the
+        key of such a write, the reference replica first gets that write too.
         """
         observed = await host.ask("state")
         arrived = [self._in_doubt.pop(key) for key in observed if key in self._in_doubt]
@@ -212,7 +219,7 @@ class Life:
             await (await self.victim()).ask("carry_on")
 
     async def victim(self) -> Host:
-        """Return the process that makes the next call with a fault."""
+        """Return the test process into which faults are injected; start one if none is alive."""
         if self._victim is None or not self._victim.is_alive:
             self._victim = await self.host()
             await self._victim.ask("observe")
@@ -284,9 +291,10 @@ class Life:
 
 
 async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Sequence[Step]) -> None:
-    """Run a history on a `Life` from `new`; if it fails, shrink it, and keep the finding.
+    """Run a history of steps on real nodes; if it fails, shrink it, and add a finding to `trial`.
 
-    The steps run in this event loop, while another thread directs the shrinking.
+    `new` creates the `Life` that executes the steps, anew for each run. The steps run in this event
+    loop. The search for a shorter history blocks, so it runs in another thread.
     """
     loop, lives = asyncio.get_running_loop(), list[Life]()
 

@@ -43,8 +43,8 @@ _NOT_THE_PLUGIN = ("importlib", "linecache", "tokenize", "logging", "dengine_sm.
 _NO_PLUGINS = {"dengine_sm", *sys.stdlib_module_names}
 NETWORK = ("socket.", "ssl.")
 _UNSEEN = (".recv", ".recv_into", "ssl.read", ".connect", ".fsync")
-"""The endings of the names of I/O operations that neither change the store nor look at it, so that
-their timing does not matter to another process.
+"""The name endings of I/O operations whose timing another process cannot notice, because they
+neither change nor query the stored data. The kit need not kill or pause a call at these operations.
 """
 _READS = (".read", ".scandir", ".listdir")
 _WAKEUPS = ("_write_to_self", "_read_from_self")
@@ -55,12 +55,15 @@ def _qualified(table: dict[str, str]) -> set[str]:
 
 
 WALK = "walk.scandir"
-"""The operation name for a `scandir` inside `os.walk` or a glob, both of which hide its errors."""
+"""The name under which a `scandir` is recorded if `os.walk` or a glob has called it. It has a name
+of its own because these callers swallow its errors.
+"""
 _MAY_FAIL = {*_qualified(_FALLIBLE), WALK}
 _OPERATIONS = _MAY_FAIL | _qualified(_OTHERS)
 _LOOKS = {"posix.stat", "posix.lstat"}
-"""The `stat` calls, which fail only during `Tripwire.cut_off`. They get no single error, because
-`os.path.exists` and `makedirs` would hide it.
+"""The `stat` calls, which the kit makes fail only during a simulated outage of all I/O
+(`Tripwire.cut_off`). It never makes just one `stat` fail, because `os.path.exists` and
+`os.makedirs` would swallow that error.
 """
 _NAMES = {one.partition(".")[2] for one in _OPERATIONS | _LOOKS}
 
@@ -85,10 +88,11 @@ class Tripwire:
         threading.setprofile(self._observe)
 
     def arm(self, point: int, action: Action, is_opaque: bool) -> None:
-        """Start counting I/O operations, and call `action` before number `point`, counted from 0.
+        """Start counting I/O operations; call `action` just before operation number `point`.
 
-        With `is_opaque`, for a native driver whose I/O Python cannot see, each native call, return
-        and `await` of the plugin counts as an operation.
+        The first operation has the number 0. Pass `is_opaque` if the plugin does its I/O in native
+        code, where Python cannot see it. The plugin's native calls, returns and awaits are then
+        counted instead.
         """
         self._name_of = _plugin_step if is_opaque else _io_operation
         self._operations, self._point, self._action = [], point, action
@@ -177,7 +181,11 @@ def points_for(fault: str, operations: Sequence[str]) -> list[int]:
 
 
 def lacks_sync(operations: Sequence[str]) -> bool:
-    """Tell whether a call wrote a file and linked or renamed it, without anything that may sync."""
+    """Tell whether a call's I/O operations write and publish a file, but certainly never sync it.
+
+    A file is published by a link or a rename. The result is false if any operation, such as one of
+    SQLite or on a socket, might have made the data durable in another way.
+    """
     made = {*operations} - {"fcntl.flock", "fcntl.lockf"}
     return (
         "io.write" in made
@@ -187,7 +195,12 @@ def lacks_sync(operations: Sequence[str]) -> bool:
 
 
 def fail(operation: str, owner: Any, code: int = 0) -> None:
-    """Raise the error of an outage in place of an operation."""
+    """Simulate the failure of an I/O operation, by raising the error that it would raise.
+
+    `owner` is the file, socket or SQLite connection that the operation is made on. `code` is the
+    errno; by default, a reset connection or an I/O error. Operations that cannot fail are left
+    alone.
+    """
     if operation not in _MAY_FAIL | _LOOKS:
         return
     if operation.startswith("sqlite3."):

@@ -338,7 +338,11 @@ class KeyValueModel:
         self._set(key, KeyValue(key, new_value, created, revision, version, new_lease))
 
     def _set(self, key: bytes, new: KeyValue | None) -> None:
-        """Change a key; the first change of a command begins a revision."""
+        """Set a key, or delete it if `new` is None.
+
+        All changes of one command share a revision, so only the first one increments
+        `self.revision`.
+        """
         if not self._has_changed:
             self.revision += 1
             self._has_changed = True
@@ -410,5 +414,8 @@ class KeyValueModel:
 
 
 def _size(key: bytes, value: bytes | None) -> int:
-    """Return the size in bytes of a stored key, and of its row unless `value` is None."""
+    """Return the bytes that a key and its value count towards the machine's size limits.
+
+    A value includes a fixed overhead for its row. If `value` is None, only the key counts.
+    """
     return len(key) + (key < b"\2") + (0 if value is None else _ROW_BYTES + len(value))

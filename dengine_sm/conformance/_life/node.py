@@ -43,8 +43,8 @@ class Action:
     """A call of a method of `Host`, which the kit sends to the process that runs the node."""
 
     words: str
-    """The description of the action in a finding's history; empty if the previous line covers the
-    action.
+    """The line that describes this action in the history that a finding shows. It is empty if the
+    line of the previous action describes this one too.
     """
     method: Callable[..., Awaitable[None]]
     args: tuple[Any, ...] = ()
@@ -61,9 +61,13 @@ class Report:
     """The new entries of the log, including the node's own."""
     results: list[ApplyResult] = attrs.field(factory=list)
     faults: list[str] = attrs.field(factory=list)
-    """The warnings of a node that has worked around a fault of its machine."""
+    """The warnings that the node has logged while it worked around a fault of the machine, for
+    example by rebuilding a damaged state. Any of them fails the check.
+    """
     last_applied: LogId | None = None
-    """The id of the state that was read or backed up."""
+    """The id of the last log entry in the state that the action has read or backed up; None for
+    other actions.
+    """
     state: dict[str, Any] = attrs.field(factory=dict)
     snapshot: tuple[SnapshotMetadata, Path] | None = None
     """The metadata and directory of a snapshot at `last_applied`, if the action took one."""
@@ -72,7 +76,8 @@ class Report:
 def source_of(subject: Subject) -> MachineSource:
     """Return the machine under test as a `MachineSource`, from which a node constructs it.
 
-    The loader's trial run is left out, because it would repeat other checks.
+    This bypasses the short self-test that a node runs when it loads a plugin, because the kit's
+    other checks cover the same ground.
     """
     source = MachineSource("under test", subject.create, subject.survives)
     return attrs.evolve(source, destroys=destroy_method(source.sample()) is not None)
@@ -182,13 +187,19 @@ class Host:
             self.report.results += results
 
     async def prepare(self, commands: list[bytes]) -> None:
-        """Let the machine prepare entries that are never committed, as on a full log disk."""
+        """Let the machine prepare log entries for commands, and then never commit those entries.
+
+        A real node does the same if the disk of its log is full.
+        """
         async with self._core.manager.applying:
             last, times = self._core.manager.applied, [self._core.clock.stamp()] * len(commands)
             self._core.manager.prepare(EntryBlock(last.index + 1, last.term or 1, times, commands))
 
     async def read(self, keys: Sequence[bytes], queries: Sequence[bytes]) -> None:
-        """Read in every way that clients can; only the effect on the machine matters."""
+        """Make every kind of read that a client can, and discard the answers.
+
+        The purpose is to expose a machine whose state is changed by reads.
+        """
         node = self._node
         reads: list[Awaitable[object]] = [node.count(), node.read_many(keys), *map(node.read, keys)]
         reads += [node.scan(key[:1], limit=1) for key in keys[:3]]
@@ -199,9 +210,10 @@ class Host:
                     raise answer
 
     async def look(self, reads: Reads, takes_snapshot: bool) -> None:
-        """Put the answers of all reads into the report, and a snapshot if `takes_snapshot`.
+        """Record the machine's state in `self.report`, as the answers of its reads.
 
-        No chunk is applied meanwhile.
+        With `takes_snapshot`, a snapshot is written and recorded too. No chunk is applied
+        meanwhile.
         """
         async with self._core.manager.applying:
             driver = self._subject.drive(self._core.running().machine)
@@ -244,7 +256,10 @@ class Host:
         await asyncio.gather(*(action(self) for action in actions))
 
     async def cancel(self, action: Action, turns: int) -> None:
-        """Cancel an action some turns of the event loop after it has reached the machine."""
+        """Start an action, and cancel it after `turns` iterations of the event loop.
+
+        For a snapshot, the count begins only once the machine has started to take it.
+        """
         task = asyncio.create_task(action(self))
         while action.method is Host.snapshot and not task.done():
             if self._core.manager.applying.locked():  # the machine is pinning its state
@@ -258,7 +273,11 @@ class Host:
         await self.propose([b""])  # a cancelled command is committed before this one
 
     async def die(self, action: Action, file_operations: int) -> None:
-        """End the process without any cleanup: at an operation on a file, or after the action."""
+        """Perform an action, and simulate a crash in the middle of it by exiting without cleanup.
+
+        The process exits once `file_operations` operations on files have passed and another begins.
+        If the action makes no more than that, the process exits right after it.
+        """
         count = itertools.count()
 
         def watch(event: str, _: object) -> None:
@@ -281,7 +300,7 @@ class Host:
         self.report.last_applied = self._core.snapshotter.newest.snapshot.metadata.last_included
 
     async def restore(self) -> None:
-        """Replace the data directory by another one that has only the backup."""
+        """Delete the data directory, and restore the backup from `back_up` into a new directory."""
         self._source.discard_tree(self._move_out())
         with self._archive.open("rb") as file:
             last = restore(file, self._home).last_included

@@ -38,7 +38,10 @@ _DEFRAGMENT = Action("the node replaces its state from a new snapshot", Host.def
 
 
 def histories(trial: Trial) -> Iterator[list[Step]]:
-    """Yield random histories, and then fixed ones for the large states, which cost more."""
+    """Yield the sequences of steps, such as restarts and kills, that DET-1 runs on a real node.
+
+    Random sequences come first. Fixed ones follow for costly cases, such as large states.
+    """
 
     def steps(names: str) -> list[Step]:
         return [Step(name, trial.rng.getrandbits(32)) for name in names.split()]
@@ -70,10 +73,12 @@ class Script:
         self._trial = trial
         self._examples = _examples(trial)
         self._keys = dict.fromkeys(ODD_KEYS[:4])
-        """The keys under which `get` may find what the commands so far have stored."""
+        """The keys that are read with `get` to compare states, as an ordered set. The texts and
+        numbers in proposed commands are added, because the machine may store items under them.
+        """
         self._queries: list[bytes] = []
-        """Extra queries for the items that the steps have added, which the workload's queries do
-        not name.
+        """Queries to ask besides the workload's own. They read the items that the steps have added
+        under new names.
         """
         fields = (field for one in trial.workload.queries for field in fields_of(one))
         self._query_fields = [field for field in fields if field.form != "raw"]
@@ -279,13 +284,21 @@ def _examples(trial: Trial) -> Sequence[Example]:
 
 
 def _names(growth: Growth, number: int) -> list[str]:
-    """Return the names of item `number`: the texts in its command that the next item's lacks."""
+    """Return the texts that identify item `number`, such as its key.
+
+    They are the texts in the command that adds this item, except those that are also in the command
+    for the next item.
+    """
     own, other = (keys_in([growth.command(one, "")]) for one in (number, number + 1))
     return [key.decode(errors="ignore") for key in own if key not in other]
 
 
 def _longest_text(trial: Trial, example: Example) -> int:
-    """Return the largest of `_SIZES` that a field does not reject; 0 for none."""
+    """Return the length of the longest text that the machine accepts in one field of a command.
+
+    Only the lengths in `_SIZES` are tried. Return 0 if the shortest is rejected, or if the field
+    holds no text.
+    """
     longest = 0
     for size in _SIZES if _is_text(example) else ():
         chunks = at_once([*example.earlier, example.field.holding("a" * size)])

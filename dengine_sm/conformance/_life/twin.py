@@ -73,10 +73,10 @@ def _open_twins(trial: Trial) -> Iterator[Driver]:
 
 @attrs.define
 class _Twins:
-    """The reference replicas (twins), which apply the node's log entries and are never disturbed.
+    """Two reference replicas, which apply the tested node's log entries and suffer no faults.
 
-    Comparing states takes reads, which may change a faulty machine. So the first twin is read
-    along the history, and the second only at its end, where the report has a snapshot.
+    There are two because a read may itself change a faulty machine. The first replica is read for
+    the comparisons along the way. The second is read only for the final comparison.
     """
 
     trial: Trial

@@ -22,10 +22,10 @@ def new_node(trial: StoreTrial, directory: Path, store: LogStore) -> Node:
 
 
 class StoreAgent(Agent):
-    """The agent of the check NODES, which does the kit's requests in another process.
+    """Uses the log store under test on the kit's behalf, in a process of the check NODES.
 
-    It runs a node on the log `name`. It can also call the store directly, on a second log that
-    `connect` opens.
+    It runs a node on the log `name`. The kit can also have it call the store's methods directly,
+    without a node. Those calls use a second log, which `connect` opens.
     """
 
     unavailable = StoreUnavailableError

@@ -66,7 +66,10 @@ class Calls:
         return None if rows is None else [Record(*row) for row in rows]
 
     async def _catch_up(self) -> list[Record]:
-        """Read and return the new records, which must be exactly those acknowledged meanwhile."""
+        """Read and return the records that were appended since the previous call of this method.
+
+        They must be exactly the records whose appends the store has acknowledged in that time.
+        """
         records = await self._records(self._place)
         require("records that no trim covers", records is not None, "all of them", "PurgedError")
         observed = [(one.position, one.data) for one in own(records or [])]

@@ -56,7 +56,10 @@ class _Writer:
         trial.cleanup.push_async_callback(self.proxy.close)
 
     async def cut(self, directions: Direction) -> None:
-        """Cut the proxy right before the next write, so that an append is in doubt."""
+        """Make this node's proxy hold back traffic in `directions`, just before its next write.
+
+        The node then cannot know whether that write has reached the log.
+        """
         self._cut = directions, (done := asyncio.get_running_loop().create_future())
         await asyncio.wait([done], timeout=self._trial.timeout_s)
         require("a node without a fault", done.done(), "that it goes on writing", self.problem)

@@ -18,8 +18,8 @@ from dengine_sm.storage._model import MismatchError
 
 _PAUSES_S = (0, 0.0001, 0.0003, 0.001, 0.003, 0.01)
 _FAR = 1000
-"""A distance that is certainly past the end of a log, because a store adds fewer barrier records
-than this during a check.
+"""The number that is added to the last known position to get one that is certainly past the end of
+the log. A store may append records of its own, but not this many during a check.
 """
 _ALIKE_KEYS = (2, 10, 2**31 + 2, 2**32 + 2, 2**53, 2**53 + 1, 2**62 + 2, 2**63 - 2, 2**63 - 3)
 """Append keys that a store would confuse if it kept them in 32 bits or in a float."""
@@ -70,7 +70,10 @@ async def _fill(writers: Sequence[StoreClient], written: Written, count: int) ->
 
 
 def compare_records(what: str, written: Written, records: Sequence[Record]) -> None:
-    """Expect `records` to be exactly the written records, apart from the store's barriers."""
+    """Expect `records` to be exactly the records that the check has written.
+
+    Records of the kind "barrier", which a store may add by itself, are ignored.
+    """
     observed = {one.position: (one.kind, one.data) for one in own(records)}
     for position in sorted({*written, *observed}):
         one, other = written.get(position), observed.get(position)
@@ -79,7 +82,10 @@ def compare_records(what: str, written: Written, records: Sequence[Record]) -> N
 
 
 async def compare_trimmed(reader: StoreClient, written: Written, kept: Record, end: int) -> None:
-    """After a trim at the record `kept`, expect all written records that follow it, up to `end`."""
+    """Check that trimming the log at the record `kept` has left all later records unchanged.
+
+    The log is read up to the position `end`, and compared with `written`.
+    """
     later = {at: one for at, one in written.items() if at > kept.position}
     observed = await reader.read_to(end, place_of(kept))
     compare_records(f"after trim({kept.position})", later, observed)
@@ -349,7 +355,10 @@ async def trimming(trial: StoreTrial) -> None:
 
 
 async def is_trimmed(reader: StoreClient, after: Place, records: Sequence[Record]) -> bool:
-    """Tell whether the record after a place is trimmed; if it is not, expect it unchanged."""
+    """Tell whether a trim has deleted the record that follows the place `after`.
+
+    If the record is still there, it must equal its earlier copy in `records`.
+    """
     await reader.call("tail", after)
     try:
         observed = await reader.read_to(after.position + 1, after)

@@ -20,8 +20,8 @@ from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, pla
 from dengine_sm.log.store import Place, Record, StoreUnavailableError
 
 _LEAST = 1300
-"""The least number of records that the check writes, and of chunks in its large blob. It is chosen
-so that one trim deletes over 1,024 records.
+"""The least number of records that the check SIZE writes, and also the least number of chunks in
+the large blob that it writes. With this many, a single trim deletes over 1,024 records.
 """
 _ATTEMPTS = 40
 """How often the check tries to write or read its large blob. A store that loses every second call
@@ -32,10 +32,11 @@ _RECORD_BYTES = 1024
 
 
 class _Effort:
-    """Decides how many records or chunks the check SIZE writes; `take` allows one more.
+    """A budget for how many records or blob chunks the check SIZE writes.
 
-    It allows `_LEAST` writes if the store has room. Further writes are allowed until the profile's
-    number or its time is reached.
+    The check calls `take` before each write, and stops when it returns False. `_LEAST` writes are
+    always allowed if the store has room. More are allowed up to a count and a time limit, which
+    both depend on the profile, such as `standard`.
     """
 
     def __init__(self, trial: StoreTrial, what: str, room_bytes: float) -> None:

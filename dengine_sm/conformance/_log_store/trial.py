@@ -69,8 +69,8 @@ class StoreTrial(BaseTrial):
         super().__init__(profile, root, seed)
         self.subject, self.scale = subject, self.effort(1, 10, 100)
         self.refusal_s = 1.0 * self.scale
-        """The time to wait for a call that must fail, since a store may wait for its servers before
-        it raises.
+        """How long the kit waits for a store to refuse to open a log that does not exist. A store
+        may first wait for its servers, so the error need not come at once.
         """
         self.cut_s: float = self.effort(5, 20, 60)
         """How long a network fault lasts."""
@@ -139,7 +139,10 @@ class StoreTrial(BaseTrial):
         return connections
 
     def refuse(self, why: str) -> NoReturn:
-        """End the check with a finding, before it writes to a log that may be in use."""
+        """Fail the check because a log that should be new may hold someone's data.
+
+        The kit calls this before it has written anything to that log.
+        """
         observed = f"{why}; the kit wrote nothing to it"
         raise MismatchError("a scratch log", "a new log for each scratch name", observed)
 
@@ -171,7 +174,10 @@ class StoreClient:
         furthest = failures = 0
 
         async def paced(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-            """Start the time limit again for each chunk that no earlier attempt has reached."""
+            """Pass on a blob's chunks, and restart the call's time limit after any progress.
+
+            After a retry, only chunks beyond those of all earlier attempts count as progress.
+            """
             nonlocal furthest
             count = 0
             async for chunk in chunks:

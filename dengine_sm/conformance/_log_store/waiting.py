@@ -18,12 +18,12 @@ from dengine_sm.storage._model import MismatchError
 
 _LEAST_WAIT_S = 0.0009
 _POLL_S = 0.009
-"""A read that takes at least this long counts as having waited, however long a round trip to the
-servers takes.
+"""The duration from which a read of an idle log always counts as having waited for new records.
+Many faster reads may mean that the store polls in a busy loop.
 """
 _READS = 100
-"""The number of reads of an idle log that the check measures, if any read was faster than
-`_POLL_S`.
+"""How many reads of an idle log the check tries to time if one of them returned suspiciously fast,
+in under `_POLL_S`. A larger sample tells a busy loop from an occasional early return.
 """
 _MOST_DELAY_S = 0.5
 _ATTEMPTS = 4

@@ -64,7 +64,11 @@ async def _snapshot(
 
 
 def snapshot_under_load(trial: Trial) -> None:
-    """Apply a thousand chunks, replace every item and add megabytes, while a snapshot waits."""
+    """Check that a snapshot holds the state from when it began, despite heavy writes meanwhile.
+
+    The snapshot's worker threads are held back while about a thousand chunks or more are applied.
+    These replace every item, and add megabytes.
+    """
     count, growth = trial.if_fast(trial.effort(1100, 2600, 20_000)), trial.growth
     before = [*trial.large_sample(count), *trial.sample(50)]
     meanwhile = [*at_once(*zip(trial.rng.choices(trial.commands, k=count)))]

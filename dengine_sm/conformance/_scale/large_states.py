@@ -42,7 +42,7 @@ class Growth:
     """Returns the key under which `get` finds an item, if that is known."""
 
     def commands(self, count: int, text: str = "") -> list[bytes]:
-        """Return the commands for a number of items."""
+        """Return the commands that add `count` different items, each of which holds `text`."""
         return [self.command(number, text) for number in range(count)]
 
 
@@ -67,9 +67,10 @@ def find_growth(trial: Trial) -> Growth | None:
 
 
 def other_growths(trial: Trial, first: Growth) -> Iterator[Growth]:
-    """Yield further ways to add items, each of which fills another collection of the state.
+    """Yield ways to add items to other collections of the state than the one that `first` fills.
 
-    A way is new if it enlarges the state even after the known ways have added the same names.
+    For example, `first` may add users, and another way orders. A candidate counts if it still
+    enlarges the state after the known ways have added items with the same names.
     """
     known = [*first.earlier, *first.commands(2 * PROBES)]
     for growth in _candidates(trial):
@@ -116,7 +117,10 @@ def noise(size: int, randbytes: Callable[[int], bytes] = os.urandom) -> str:
 
 
 def keys_in(commands: Iterable[bytes]) -> list[bytes]:
-    """Return the texts and numbers in commands: `get` may find an item under one of them."""
+    """Return the texts and numbers in the fields of commands, as keys to try with `get`.
+
+    The kit does not know under which key a command stores an item, so it guesses these.
+    """
     values = [field.value for one in commands for field in fields_of(one) if field.form != "raw"]
     texts = [str(one).encode(errors="replace") for one in values if type(one) in (str, int)]
     return sorted({*texts, *(one for one in values if type(one) is bytes)})

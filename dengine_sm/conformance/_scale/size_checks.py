@@ -25,7 +25,7 @@ _USUAL = 100
 
 
 def _count(trial: Trial) -> int:
-    """Return a number of entries beyond the usual sizes of pages, batches and caches."""
+    """Return how many entries a large test uses: more than a typical page, batch or cache holds."""
     is_ours = trial.is_key_value or trial.logs_effects
     return trial.effort(1300 if is_ours else 2600, 12_000, 70_000)
 
@@ -58,7 +58,10 @@ def _many_chunks(case: Case) -> list[EntryBlock]:
 
 
 def _item_reads(trial: Trial) -> Reads:
-    """Return a `get` for the items that `trial.growth` adds, which the workload's reads miss."""
+    """Return reads that each `get` one of the items that the kit adds to build a large state.
+
+    The workload's own reads do not cover these items.
+    """
     # The scans of a key-value machine show all items anyway.
     if trial.growth is None or trial.growth.key is None or trial.is_key_value:
         return {}
@@ -99,9 +102,10 @@ def cut_a_long_log(trial: Trial) -> None:
 
 
 def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[int]]:
-    """Apply the case's log, with its last chunk split into usual ones, and report the apply rate.
+    """Apply the case's log, and report how many entries the machine applies per second.
 
-    Return the results of all entries, and the machine's `len()` after each of the usual chunks.
+    The log's long last chunk is split into chunks of `_USUAL` entries, which are timed. Return the
+    results of all entries, and the machine's `len()` after each timed chunk.
     """
     chunks, first = _cut(case, _USUAL), len(case.chunks) - 1
     results = driver.apply_all(chunks[:first])
@@ -123,7 +127,11 @@ def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[in
 def _expect_all_items(
     case: Case, growth: Growth, lengths: Sequence[int], state: Mapping[str, Any]
 ) -> None:
-    """Expect `len()` to keep rising at its initial rate, and `get` to find every added item."""
+    """Check that a machine has dropped no item while a large state was built.
+
+    `lengths` has its `len()` after each of many equally long chunks, and must rise evenly. `get`
+    must also find every added item.
+    """
     trial, step = case.trial, lengths[1] - lengths[0]
     expected = lengths[0] + step * (len(lengths) - 1)
     missing = [name for name in _item_reads(trial) if state[name] is None]
