@@ -48,18 +48,26 @@ class Contents:
     """
 
     take: Convert
-    """Lists the objects in a value, or returns None if such a list would not show every change."""
+    """Returns a tuple of the objects directly in a value, such as a list's items or a record's
+    field values, for a later comparison. It returns None if that tuple would not show every change.
+    """
     are_same: Callable[[Any, Any], bool]
     """Tells whether a value still has the very objects that `take` has listed."""
     field_count: int = 0
-    """How many of the first objects that `take` lists are the stored fields of a record."""
+    """The number of stored fields, if the value is a record. The tuple that `take` returns begins
+    with the values of these fields.
+    """
     rebuild: Convert | None = None
-    """Builds a new value from the objects that `take` has listed for a freshly decoded value."""
+    """Makes a new record from a result of `take`, which is a tuple of a record's field values; None
+    if the type cannot do that. Queries cache these tuples, so that they need not decode a row
+    again.
+    """
 
     def differ(self, value: Any, before: tuple[Any, ...]) -> bool:
-        """Tell whether a record has certainly changed since `take` returned `before`.
+        """Tell whether a record has certainly changed, without encoding it.
 
-        Only a change that alters the encoded form counts. If that is unsure, the result is False.
+        `before` is what `take` returned for the record earlier. Only a change that alters the
+        encoded form counts, and in doubt the result is False.
         """
         now = self.take(value) if self.field_count else None
         for new, old in zip(now[: self.field_count] if now else (), before, strict=False):
@@ -71,7 +79,10 @@ class Contents:
 
     @classmethod
     def listed_by(cls, take: Convert) -> Contents:
-        """Return the `Contents` for a `take` function that can list the objects in any value."""
+        """Return a `Contents` that notices changes by comparing the results of `take`.
+
+        `take` returns a tuple of the objects in a value, such as a list's items, and never None.
+        """
 
         def are_same(value: Any, before: tuple[Any, ...]) -> bool:
             # Compare by identity, because 1, True and 1.0 are equal and have different rows.
@@ -81,7 +92,10 @@ class Contents:
 
 
 class NotInForceError(Exception):
-    """A command wrote something that some nodes could not read yet."""
+    """A command has written a field, a member or a wider value that is not deployed yet.
+
+    The write is refused, because nodes with older code could not read it.
+    """
 
 
 @attrs.frozen
@@ -105,29 +119,34 @@ class Merge:
     """The settings and the findings of one comparison of the code's types with stored shapes."""
 
     is_pending: bool = False
-    """Whether the stored shapes stay in force, so that the merged shapes serve only this program.
-    The merged shapes then mark what the types add, so that writing it fails, and what the types
-    lack, so that its data is kept.
+    """Whether the comparison is for running this code on the stored schema as it is, and not for
+    deploying it. The resulting shapes then mark two things. Fields and members that only this code
+    has cannot be written yet. Stored fields that this code lacks keep their data.
     """
     is_key: bool = False
     may_drop: bool = True
-    """Whether the fields that the classes declare as dropped may be deleted. This is False if they
-    were dropped before, and newer code has added them again.
+    """Whether the stored fields that a class lists in `__dropped__` may be deleted. It is False if
+    this code has deleted them once already, and newer code has since added fields of these names.
     """
     omitted: Omitted = ()
-    """The fields that an older caller does not know. The merge marks them as unknown, although the
-    types have them.
+    """The record fields that a command's caller has not sent, because it runs older code. The
+    resulting shapes mark them as unknown, although this code has them, so that their stored values
+    are kept.
     """
     problems: list[str] = attrs.field(factory=list)
     unknown: list[str] = attrs.field(factory=list)
-    """With `is_pending`, a message for each stored field or member that the types lack. That is no
-    problem for older code that was deployed before.
+    """A message for each stored field or member that this code's types lack, if `is_pending` is
+    set. These are not `problems`, because older code may go on running after newer code was
+    deployed.
     """
     changes: list[Change] = attrs.field(factory=list)
     code_warnings: list[tuple[WarningKind, str]] = attrs.field(factory=list)
-    """The warnings about the fields that the types add, each with the path of its field."""
+    """The warnings about the record fields that this code adds to the schema. Each item is the kind
+    of warning and the field's path.
+    """
     orders: dict[tuple[str, ...], Sequence[str]] = attrs.field(factory=dict)
-    """Maps the field names of each named tuple in their stored order to their order in the class.
+    """The field order of each named tuple in the class, by its field order in the schema. The two
+    differ after fields were added or reordered.
     """
     enums: dict[type, str] = attrs.field(factory=dict)
     """The stored name of each enum, which may have been renamed."""
@@ -135,9 +154,10 @@ class Merge:
     """The merged shape for each pair of type and stored shape, within one call of `Type.merged`."""
 
     def lacks(self, text: str) -> None:
-        """Report a stored field or member that the types lack.
+        """Report a stored field or member that this code's types lack, with the message `text`.
 
-        It is a problem unless the merge is pending, in which case it is listed in `unknown`.
+        For a deploy, that is one of the `problems`. With `is_pending`, it is only listed in
+        `unknown`.
         """
         (self.unknown if self.is_pending else self.problems).append(text)
 
@@ -173,7 +193,10 @@ class Type:
 
     @cached_property
     def is_exact(self) -> bool:
-        """Whether a value is immutable, and decoding gives back a value that behaves the same."""
+        """Whether the type's values are immutable, and unaffected by encoding and decoding.
+
+        Arguments of such a type can be given to a command as they are, without a copy.
+        """
         return not self.is_mutable and all(one._is_exact for one in self.reachable())
 
     @cached_property
@@ -188,7 +211,11 @@ class Type:
 
     @cached_property
     def contents(self) -> Contents | None:
-        """The functions that notice a change in place; None if only encoding a value shows it."""
+        """The functions that detect whether a command has changed a value of this type in place.
+
+        It is None for a type with mutable parts or records in it, whose values have to be encoded
+        and compared instead.
+        """
         inner = [one for part in self.parts for one in part.reachable()]
         # A value with a frozen record in it is not flat either, because the record's methods may
         # change it with `object.__setattr__`.
@@ -217,7 +244,7 @@ class Type:
         return self.codec_for(parse_shape(stored))
 
     def codec_for(self, shape: Shape) -> Codec:
-        """Return the codec for a shape that is given as nodes, and not in its stored form."""
+        """Return this type's codec for a parsed `Shape`; `codec` takes the stored form instead."""
         codec = self.graph_codec(shape, {})
         return _limited(codec) if cycles_in(shape) else codec
 
@@ -230,14 +257,21 @@ class Type:
         return serialize_shape(self.merged_graph(parse_shape(stored), place, merge))
 
     def graph(self, seen: Graph) -> Shape:
-        """Return the type's shape as nodes; `seen` has the nodes of the types visited so far."""
+        """Return the `Shape` that describes this type.
+
+        `seen` has the shapes of the types visited so far, so that a recursive type becomes a cycle.
+        """
         if self not in seen:
             seen[self] = shape = Shape.placeholder()
             shape.become(self._described(seen))
         return seen[self]
 
     def graph_codec(self, shape: Shape, made: Codecs) -> Codec:
-        """Return the codec for a node; `made` has the codecs of the nodes visited so far."""
+        """Return this type's codec for `shape`, which may be a part of a larger shape.
+
+        `made` caches the codecs that were begun so far, so that a recursive type ends the
+        recursion.
+        """
         key = self, shape
         if key not in made:
             made[key] = Codec(  # a placeholder for parts that refer back to this type
@@ -257,7 +291,11 @@ class Type:
         return made[key]
 
     def merged_graph(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        """Return a shape for both stored and new values, as `merged` does, but on parsed nodes."""
+        """Do the work of `merged` on parsed `Shape` objects, for this type or a part of a type.
+
+        The result describes both the stored values and new values. It is cached in `merge.done`, so
+        that a recursive type ends the recursion.
+        """
         key = self, stored
         if key not in merge.done:
             merge.done[key] = shape = Shape.placeholder()
@@ -274,7 +312,11 @@ class Type:
         return ScalarShape(self.kind, self.name)
 
     def _codec(self, shape: Any, made: Codecs) -> Codec:
-        """Make this type's codec for `shape`, a node of the class that `_described` returns."""
+        """Make this type's codec for `shape`; each subclass implements this.
+
+        `shape` has the subclass of `Shape` that describes this type, such as `RecordShape` for a
+        record. `made` is for passing on to `graph_codec`, which makes the codecs of the parts.
+        """
         raise NotImplementedError
 
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
@@ -302,7 +344,11 @@ class Type:
         return f"{place}: is stored as {old}, not {new}"
 
     def _extended(self, stored: Any, place: str, merge: Merge) -> Shape:
-        """Return the merged shape of this type and a stored node of the same kind."""
+        """Return the shape that covers both the stored values and this type's values.
+
+        `stored` is of the same kind as this type; for example, both are records. A subclass
+        overrides this to compare its fields or members.
+        """
         shape: Shape = stored
         return shape
 
@@ -316,10 +362,11 @@ def dict_contents(items: dict[Any, Any]) -> tuple[Any, ...]:
 
 
 def added(stored: Any, present: Any, what: str, place: str, merge: Merge) -> list[str]:
-    """Compare the stored names of fields or members with the present ones, for a merge.
+    """Report to `merge` which fields or members this code adds to a stored type, or lacks.
 
-    Names that are gone and names that are new are noted in `merge`. The result has the new names if
-    the merge is pending, because they cannot be written yet; otherwise it is empty.
+    `stored` and `present` are the names in the schema and in the code. If `merge.is_pending` is
+    set, it returns the added names, which must not be written before a deploy. Otherwise it returns
+    [].
     """
     for name in sorted({*stored} - {*present}):
         merge.lacks(f"{place}: the stored {what} {name} is missing")

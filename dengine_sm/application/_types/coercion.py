@@ -18,12 +18,18 @@ from dengine_sm.application._types.values import call_codec
 
 @MappingView.register
 class Selected(list[Any]):
-    """A copy of a selection's keys or values, which `coerced` accepts as a list, tuple or set."""
+    """A list of the keys or values that were selected from a `Table`.
+
+    Unlike a plain list, it is also accepted where the annotation is a tuple or a set.
+    """
 
 
 @ItemsView.register
 class SelectedPairs(Selected):
-    """A copy of a selection's rows, which `coerced` accepts as a list, tuple, set or dict."""
+    """A list of the `(key, value)` pairs that were selected from a `Table`.
+
+    Unlike a plain list, it is also accepted where the annotation is a tuple, a set or a dict.
+    """
 
 
 _BASE_VALUE: dict[type, Callable[[Any], Any]] = {

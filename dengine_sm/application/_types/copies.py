@@ -37,9 +37,11 @@ class name, the field's name, and the encoded value.
 """
 Values: TypeAlias = frozenset[Value]
 Trace: TypeAlias = tuple[str, str, Any]
-"""Evidence that a record may be a copy: a class name, a field, and a value that a copy shares with
-its original. The value is the `id` of an object, or a `repr`. Without a field, it is the `repr` of
-all known fields.
+"""A feature that a copy of a record shares with its original, and by which the copy is recognised.
+
+It is `(class name, field name, value)`, where the value is the `id` or the `repr` of something in
+that field. An empty field name stands for the whole record; the value is then the `repr` of all
+fields that this code knows.
 """
 
 _CACHED_NUMBERS = frozenset(range(-5, 1025))
@@ -86,24 +88,29 @@ def content_of(shape: RecordShape, data: Any) -> Trace:
 
 
 def only_equal(content: Trace) -> Trace:
-    """Mark a result of `content_of` as weak evidence of a copy.
+    """Relabel a record's content, a result of `content_of`, as "equal, but perhaps no copy".
 
-    This is for an argument that equals a record, but shares no object with that record.
+    The label is for an argument that equals a record from an earlier state, but shares no object
+    with it. The caller may have made that argument from scratch, so it causes only a warning.
     """
     return content[0], "=", content[2]
 
 
 def exact_traces(shape: RecordShape, data: Any) -> list[Trace]:
-    """Return the evidence by which a copy of a record can be told from an unrelated record.
+    """Return the features by which a copy of a record is recognised.
 
-    That is the `id` of each of its strings and large numbers, and last its whole content.
+    The list has the `id` of each string and large number in the record, since a copy shares these
+    objects with its original. Its last item is the record's whole content.
     """
     ids = [(shape.name, *one) for one in _scalars(shape, data) if type(one[1]) is int]
     return [*ids, content_of(shape, data)]
 
 
 def _fields(shape: RecordShape, data: Any) -> Iterator[Trace]:
-    """Yield a `Trace` for each known field whose value can tell this record from others."""
+    """Yield the value of each field that this code knows, as a `Trace` for finding similar records.
+
+    Values that many records share, such as None, 0, booleans and enum members, are left out.
+    """
     for key, part, inner in shape.children(data):
         if key not in shape.unknown and any(_scalars(part, inner)):
             yield shape.name, key or "", repr(known_in(part, inner))
@@ -121,10 +128,12 @@ def _values_in(shape: Shape, data: Any) -> Counter[Value]:
 
 
 def _scalars(shape: Shape, data: Any, field: str = "") -> Iterator[tuple[str, int | str]]:
-    """Yield the scalars that can tell a record from others, each with the name of its field.
+    """Yield the scalars in encoded data by which a copy can be recognised, with their fields.
 
-    A string or a large number is yielded as its `id`: each read makes new objects for these, and
-    even a deep copy shares them with its original. Another scalar is yielded as its `repr`.
+    A string or a large number is yielded as its `id`. Each read from the state makes new objects
+    for these, whereas even a deep copy shares them with its original. Other scalars are yielded as
+    their `repr`. Values that many records share, such as 0, booleans and enum members, are left
+    out.
     """
     is_long = isinstance(data, str | bytes) and len(data) > 1
     is_large = isinstance(data, int | float) and data not in _CACHED_NUMBERS
@@ -158,8 +167,9 @@ class Copies:
 
     def __init__(self) -> None:
         self.unindexed: list[tuple[RecordShape, dict[str, Any], bool]] = []
-        """The records that `_find` has not processed yet, in order. Each has its shape, its data,
-        and whether it was decoded from the state (True) or encoded for it (False).
+        """The records that the command has decoded or encoded, in order, and that `_find` has not
+        yet added to its lookup tables. Each has its shape, its data, and True if it was decoded
+        from the state.
         """
         self.pending_warnings: dict[tuple[WarningKind, str], str] = {}
         """The warnings to give if the command succeeds: for each kind of warning and field, the
@@ -176,47 +186,60 @@ class Copies:
         not passed on to another timer or task.
         """
         self.put_back: dict[int, tuple[list[Trace], dict[str, Any]]] = {}
-        """The arguments that the caller has read from an earlier state, and that the command has
-        not stored yet. Each has the evidence that would identify a copy of it, and its data.
+        """The arguments that the caller has read from an earlier state, or may have copied from
+        one, and that the command has not stored as they are. Each entry has the `Trace` values by
+        which a copy is recognised, and the data of the original record.
         """
         self._stored: list[tuple[RecordShape, Any]] = []
-        """The constructed records that the command stored while `put_back` was not empty.
-        `_note_copies_of_past` checks whether they are copies of the records in `put_back`.
+        """The shape and data of each constructed record that the command has stored, if the call
+        has arguments from an earlier state. `_note_copies_of_past` warns if one is a copy of such
+        an argument.
         """
         self._read: dict[tuple[Any, ...], _Read] = {}
-        """The records that the command has read, by class name and the ids of their scalars."""
+        """The records that the command has read from the state. Each key is the class name,
+        followed by the `id` of each string and large number in the record. A plain copy shares
+        these objects, so it has the key of its original.
+        """
         self._traced: dict[Trace, set[Values]] = {}
-        """Finds the possible originals of a copy. It maps each piece of evidence, such as the id of
-        a string, to the values in the unknown fields of each read record that has this evidence.
+        """An index for finding the records from which a record may have been copied. Each key is a
+        `Trace`, such as the id of a string. For each read record with that trace, the set has the
+        record's values in the fields that its class lacks.
         """
         self._built: dict[Trace, tuple[_Read | None, set[Trace]]] = {}
-        """For each result of `content_of`, what is known of the last constructed record with that
-        content: the read record that it is a copy of, if any, and its own `Trace` values.
+        """The records that the command has constructed and encoded, by their content from
+        `content_of`. Each entry has the read record that it was copied from, or None, and the
+        `Trace` values by which other possible originals can be found. Of equal records, the last
+        one counts.
         """
         self._inserted: set[bytes] = set()
         self._inserted_traces: set[Trace] = set()
         self._untraced: set[str] = set()
-        """The class names of the constructed records that the command has stored, and for which no
-        original was found. Such a record may still be a copy.
+        """The names of the classes of which the command has inserted a constructed record, or
+        stored one whose original was not found. Such a record may still be a copy, so `_note_moved`
+        checks these classes.
         """
         self._arguments: set[Trace] = set()
-        """The whole contents and the field values of the arguments that the command has inserted.
-        The caller may have copied these records from any stored record.
+        """The `Trace` values of the arguments that the command has inserted as new records: each
+        argument's whole content, and each of its fields. They reveal an argument that the caller
+        has copied from a record which the command removes.
         """
         self._resent: set[Value] = set()
-        """The values in the unknown fields of removed records that share a field's value with an
-        argument that the command has inserted.
+        """Values in fields that only newer code knows, whose loss gets a warning. Each belongs to a
+        record that the command has removed while inserting a similar argument, which has the same
+        value in some field. The caller may have made that argument from the removed record.
         """
         self._at_stake: dict[Value, str] = {}
-        """The values of unknown fields whose disappearance from the state fails the command. Each
-        has the words for the error, which say what the command has done.
+        """The values that the command must not lose, in fields that only newer code knows. If one
+        is gone when the command ends, the command fails. Each maps to the reason for the error
+        message.
         """
 
     def _find(self, shape: RecordShape, new: Any) -> tuple[_Read | None, set[Trace]]:
-        """Return the read record that a constructed record is a copy of, and the copy's traces.
+        """Find the original from which the command has copied the constructed record `new`.
 
-        A record is the original if its strings and large numbers are the very same objects. If no
-        read record is, None takes its place.
+        The original is a record that the command has read, and whose strings and large numbers are
+        the very same objects as those of `new`. The result is the original or None, and the `Trace`
+        values of `new`, with which the caller can look for less certain matches.
         """
         for one, data, is_read in self.unindexed:
             content, scalars = content_of(one, data), [*_scalars(one, data)]
@@ -247,7 +270,8 @@ class Copies:
     def was_inserted(self, data: Any) -> bool:
         """Tell whether this command has itself inserted a record with this data.
 
-        The command stores such a record again after each change, which overwrites nothing old.
+        A command may change a record that it has just inserted, which stores the record again. That
+        must not count as overwriting a record from before the command.
         """
         return encode(data) in self._inserted
 
@@ -261,7 +285,12 @@ class Copies:
         self._inserted_traces |= self._find(shape, new)[1]
 
     def overwrite(self, shape: RecordShape, new: Any, old: Any, *, has_read_old: bool) -> None:
-        """Note that a constructed record overwrites a stored one, and gets its unknown fields."""
+        """Check a constructed record that overwrites a stored record, for a loss of newer data.
+
+        `new` has already received the fields that only newer code knows from `old`. That is wrong
+        if `new` is a copy of a third record. This method notes the warnings and errors that follow,
+        and `require_kept` acts on them when the command ends.
+        """
         self._stored += [(shape, new)] * bool(self.put_back)
         for value in newer_values(shape, old) - newer_values(shape, new):
             # The value can only differ if the class has this field, and the caller does not.
@@ -293,7 +322,11 @@ class Copies:
                     break
 
     def overwrite_item(self, shape: Shape, old: Any) -> None:
-        """Note that a list item or row is replaced by a record that cannot get its newer fields."""
+        """Note that a constructed record replaces the list item or row `old`.
+
+        The new record does not inherit the fields that only newer code knows. So the command fails
+        at its end if the values that `old` has in these fields are gone.
+        """
         reason = "replaces a list item, or an assigned container's row, with a new or copied one"
         self._at_stake |= dict.fromkeys(_values_in(shape, old), reason)
 
@@ -302,15 +335,15 @@ class Copies:
             self._at_stake[value] = f"removes such a {value[0]}, and stores a copy of it"
 
     def require_kept(self, rows: Iterable[tuple[Shape, Any, Any]], *, can_wait: bool) -> None:
-        """Raise `NewerDataError` if the command has lost the value of a field that it lacks.
+        """Raise `NewerDataError` if the command has lost data in a field that only newer code has.
 
-        If it only may have lost one, a warning is noted. The scope calls this when the command
-        ends.
+        This is called when the command ends. If a loss is possible but not proven, a warning is
+        noted instead.
 
         Args:
             rows: the shape, and the data before and after, of each row that may have changed.
-            can_wait: whether the unknown fields are about to be dropped, so that a refusal only
-                delays the command.
+            can_wait: whether a pending deploy will drop these fields. A possible loss then raises
+                too, because the command can be repeated after the deploy.
         """
         balance, displaced = self.received.copy(), set[Value]()
         for shape, old, new in rows if self.lines else ():
@@ -343,7 +376,11 @@ class Copies:
         self._note_moved(balance)
 
     def _note_copies_of_past(self) -> None:
-        """Warn of each stored record that resembles one which was read from an earlier state."""
+        """Warn if the command has stored a possible copy of a record from an earlier state.
+
+        A warning is noted for each field that only newer code knows, and whose value the copy
+        lacks.
+        """
         originals = {trace: data for traces, data in self.put_back.values() for trace in traces}
         for shape, new in self._stored:
             equal = only_equal(content_of(shape, new))
@@ -353,10 +390,12 @@ class Copies:
                     self.note_warning(kind, cls, key, self.lines.get(cls, ""))
 
     def _note_moved(self, balance: Counter[Value]) -> None:
-        """Warn of each unknown field that fewer records have a value in than before the command.
+        """Warn if the command may have moved a record, and lost the fields that this code lacks.
 
-        This applies if the command has stored a constructed record of that class. That record may
-        be a copy of a removed one, even if it differs in every known field.
+        The sign is that fewer records have a value in such a field than before, and that the
+        command has stored a constructed record of the same class. That record may replace a removed
+        one, even if all its known fields differ. `balance` counts each value as removed minus
+        added.
         """
         fewer = Counter[tuple[str, str]]()
         for value, count in balance.items():
@@ -367,10 +406,12 @@ class Copies:
                 self.note_warning(WarningKind.MAY_BE_MOVED, cls, key, self.lines[cls])
 
     def _note_resent(self, shape: Shape, old: Any, new: Any) -> None:
-        """Find the records that the command has removed from a row, and the caller has sent again.
+        """Check whether a record that was removed from a row has come back as an argument.
 
-        If an inserted argument equals such a record, losing the record's newer values fails the
-        command. If the two only share a field's value, that loss is a warning.
+        A caller may read a record, and send it to a command that removes the original and inserts
+        the argument. The argument lacks the fields that only newer code knows. If their values are
+        lost, the command fails if the argument equals the removed record, and gets a warning if the
+        two only agree in some field.
         """
         left = {content_of(*one) for one in _records_in(shape, new)}
         for one in _records_in(shape, old):

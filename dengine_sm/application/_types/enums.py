@@ -21,8 +21,10 @@ from dengine_sm.application._types.shapes import ChoiceShape, Shape
 from dengine_sm.application._types.sort_keys import Member
 
 SortValues: TypeAlias = dict[str, dict[str, Any]]
-"""The value that each enum member sorts as, by the names of its class and of the member. A list in
-place of the value holds another name, by which the member sorts.
+"""What enum members sort as, by class name and member name: `{"Priority": {"LOW": 1}}`.
+
+A list such as `["RED Color"]` means that the member sorts by that name instead of its own. This
+keeps apart the members of two enums in a union that have the same name.
 """
 
 _BASES = (int, float, str, bytes)
@@ -71,7 +73,11 @@ def sort_values(types: Iterable[Type]) -> SortValues:
 
 
 def sortable(member: Member, values: SortValues) -> Any:
-    """Return the value that an enum member sorts as, or a `Member` if it sorts by name."""
+    """Return what to put into a sort key for an enum member.
+
+    That is the member's plain value if `values` has it, as for an `IntEnum`. Otherwise it is a
+    `Member`, which sorts by name.
+    """
     known = values.get(member.of, {})
     if isinstance(member.names, str):
         value = known.get(member.names, member)
@@ -111,9 +117,10 @@ def ambiguous_in(type_: Type) -> list[Any]:
 
 
 def twins(value: Any, members: Sequence[Any]) -> list[Any]:
-    """Return a key, followed by the keys that equal it but are stored differently.
+    """Return a dict key, followed by all keys that equal it but are stored differently.
 
-    These have one of the enum `members` in place of a plain value, or the reverse.
+    For example, `1` equals the `IntEnum` member `Priority.LOW`, which is stored by its name.
+    `members` are the enum members that can stand in for plain values in this way.
     """
     if isinstance(value, tuple):
         found = product(*(twins(item, members) for item in value))

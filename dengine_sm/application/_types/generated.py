@@ -50,7 +50,11 @@ def _each(fields: Fields, text: str, separator: str = ", ") -> str:
 
 
 def _read(fields: Fields, is_unusual: str, item: str) -> str:
-    """Return source that reads each field, or else passes `given` to the function `general`."""
+    """Return Python source that reads the fields of `given` into the variables `v0`, `v1`, ...
+
+    `item` is the expression for one field, with `#` for its number. If the condition `is_unusual`
+    holds or a field is missing, the source returns `general(given)`, the slower code for all cases.
+    """
     return f"""
     try:
         if is_usual := not ({is_unusual}):
@@ -68,9 +72,11 @@ def _read_model(fields: Fields) -> str:
 
 
 def _converted(fields: Fields, read: str = "v#", note: str = "", indent: int = 4) -> str:
-    """Return the source that converts each field; most scalars need no call.
+    """Return Python source that passes each field's value through its encoder, decoder or copier.
 
-    `note` names the function that adds the field or item to the message of a TypeError.
+    `read` is the expression for a field's value, with `#` for the field's number. `note` names the
+    function that adds the field or item to the message of a TypeError. For a scalar that would come
+    back unchanged, the source skips the call.
     """
     lines = []
     for at, (_, _, convert) in enumerate(fields):
@@ -97,7 +103,11 @@ def _function(
     places: Iterable[Place | int] = (),
     **variables: Any,
 ) -> FunctionType:
-    """Return a function with the source `body`, whose globals are `variables` and the fields."""
+    """Compile the Python source `body` into a function.
+
+    The source can use `variables` as globals. For field 0, it can also use the name `n0`, the
+    stored key `k0`, the converter `f0` and the place `p0`, and likewise for the other fields.
+    """
     variables |= {
         "__name__": __name__,
         "names": frozenset(name for name, _, _ in fields),
@@ -213,9 +223,10 @@ def model_copier(cls: type, fields: Fields, general: Convert) -> Convert:
 
 
 def _model_builder(cls: Any, fields: Fields, start: str, **variables: Any) -> Convert:
-    """Return a function that makes a pydantic model without running its validators.
+    """Generate a function that makes a pydantic model without running its validators.
 
-    `start` is the source that reads the fields, and puts the names of the set fields in `is_set`.
+    `start` is the Python source with which that function begins. It has to put the field values
+    into the variables `v0`, `v1` and so on, and the model's `model_fields_set` into `is_set`.
     """
     slots = {"__dict__": f"{{{_each(fields, 'n#: v#')}}}", "__pydantic_fields_set__": "is_set"}
     if not cls.__pydantic_root_model__:
@@ -229,13 +240,21 @@ def _model_builder(cls: Any, fields: Fields, start: str, **variables: Any) -> Co
 
 
 def _setter(cls: type, name: str) -> Callable[[Any, Any], None]:
-    """Return the function that sets an attribute, so that it is not looked up for each model."""
+    """Return a function `(model, value)` that sets the attribute `name` on instances of `cls`.
+
+    It bypasses pydantic's `__setattr__`. The attribute's descriptor is looked up once here, which
+    is faster than a lookup for each model.
+    """
     found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
     return getattr(found, "__set__", lambda model, value: object.__setattr__(model, name, value))
 
 
 def record_contents(names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:
-    """Return `Contents.take` and `Contents.are_same` for a dataclass or attrs class."""
+    """Generate the two functions that notice a change within a dataclass or attrs instance.
+
+    The first returns the instance's present field values, and the second tells whether it still has
+    these very objects. They become `Contents.take` and `Contents.are_same`.
+    """
     fields = [(name, name, type) for name in names]
     attributes = "[*getattr(given, '__dict__', ())]"
     take = f"""
@@ -254,9 +273,10 @@ def record_contents(names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any],
 
 
 def record_rebuilder(cls: type, names: Iterable[str], *, caches_hash: bool) -> Convert:
-    """Return a function that makes a record from the objects that `Contents.take` has listed.
+    """Generate a function that makes a record from a tuple of its field values.
 
-    The record is a dataclass or attrs class that has no attributes besides its fields.
+    The tuple is a result of `Contents.take`. The record must be a dataclass or attrs class without
+    attributes besides its fields.
     """
     fields = [(name, name, type) for name in names]
     start = f"""
@@ -265,9 +285,10 @@ def record_rebuilder(cls: type, names: Iterable[str], *, caches_hash: bool) -> C
 
 
 def model_rebuilder(cls: type, names: Iterable[str]) -> Convert:
-    """Return a function that makes a model from the objects that `Contents.take` has listed.
+    """Generate a function that makes a pydantic model from a tuple of its field values.
 
-    The pydantic model has no private attributes or extra fields.
+    The tuple is a result of `Contents.take`, and ends with the model's `model_fields_set`. The
+    model must have no private attributes or extra fields.
     """
     fields = [(name, name, type) for name in names]
     start = f"""
@@ -277,7 +298,12 @@ def model_rebuilder(cls: type, names: Iterable[str]) -> Convert:
 
 
 def model_contents(cls: type, names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:
-    """Return `Contents.take` and `Contents.are_same` for a pydantic model with only fields."""
+    """Generate the two functions that notice a change within a pydantic model.
+
+    The first returns the model's present field values, and the second tells whether it still has
+    these very objects. They become `Contents.take` and `Contents.are_same`. The model must have no
+    private attributes or extra fields.
+    """
     fields = [(name, name, type) for name in names]
     take = f"""
     {_read_model(fields)}

@@ -175,7 +175,7 @@ class Collection(Type):
         self._is_exact = cls is tuple  # a copy of a frozenset may have another order
 
     def also_takes(self, cls: type) -> bool:
-        """Tell whether the values of a class fit the abstract annotation."""
+        """Tell whether the annotation is abstract, such as `Sequence`, and accepts `cls`."""
         return self.abstract is not None and is_allowed(cls, self.abstract)
 
     def _contents(self) -> Contents:
@@ -358,7 +358,7 @@ class OneOf(Type):
         """The name of `X` if the union is `X | None`; otherwise None."""
 
     def also_takes(self, cls: type) -> bool:
-        """Tell whether the values of a class fit an abstract member."""
+        """Tell whether `cls` fits a member of the union that is abstract, such as `Sequence`."""
         return any(one.also_takes(cls) for one in self.parts)
 
     def _copier(self, round_trip: Convert) -> Convert:

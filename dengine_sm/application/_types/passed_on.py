@@ -34,10 +34,10 @@ from dengine_sm.application._types.shapes import (
 def passed_on(
     types: Sequence[Type], args: Sequence[Any], data: list[Any]
 ) -> tuple[list[Any], list[StoredShape] | None]:
-    """Return the data to store for the arguments of a timer or task, and their shapes.
+    """Encode a timer's or task's arguments, including the stored fields that their classes lack.
 
-    `data` is the usual encoding of `args`. The result also has the stored fields that the classes
-    lack. If there are none, the types' own shapes apply, and None is returned for the shapes.
+    `data` is the encoding of `args` without such fields. The result is the data to store, and the
+    shape of each argument with these fields. If no field was added, None replaces the shapes.
     """
     if (origins := ORIGINS.get()) is None:
         return data, None
@@ -54,9 +54,11 @@ def carries_fields(stored: StoredShape) -> bool:
 
 
 def origins_for_task(call: Sequence[Any]) -> Origins | None:
-    """Return what to set `TASK_ORIGINS` to while a task runs, given its decoded arguments.
+    """Return the value of `TASK_ORIGINS` for a task, given the task's decoded arguments.
 
-    The result is None unless a record among them has other fields than its class.
+    Older or newer code may have stored the task, so that a record in the arguments has fewer or
+    more fields than its class. The result tracks these fields for the calls that the task makes. It
+    is None if there is no such record.
     """
     if not isinstance(call, OlderArguments):
         return None
@@ -68,11 +70,13 @@ def origins_for_task(call: Sequence[Any]) -> Origins | None:
 def sent_by_task(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
     """Encode the arguments of a command or query that a running task calls.
 
-    A field that was missing from the task's own arguments is left out while it has its default.
+    Older code may have stored the task, so that a record in the task's arguments had no value for
+    some field. While that field still has its default, it is left out here too, so that it does not
+    overwrite a stored value.
 
     Raises:
-        NewerDataError: the task has received values in fields that a class lacks, and the call has
-            a record of that class. A call cannot carry these values.
+        NewerDataError: the task's arguments have values in fields that this code's class lacks, and
+            the call has a record of that class. The call would lose these values.
     """
     origins = TASK_ORIGINS.get()
     assert origins is not None

@@ -31,8 +31,8 @@ from dengine_sm.application._types.values import Merge, Type, call_codec
 T = TypeVar("T")
 
 _KEPT = 100_000
-"""The number of entries that `PastRecords` keeps even if their records are no longer in use,
-because the program may still have copies of these records.
+"""How many entries `PastRecords` collects before it drops those of records that are no longer in
+use. They are not dropped at once, because the program may still store a copy of such a record.
 """
 
 
@@ -48,9 +48,9 @@ class PastRecords(Origins):
     have a weak reference, so `_sweep` releases the unused ones.
     """
     _originals: ClassVar[dict[Trace, tuple[RecordShape, Any]]] = {}
-    """The shape and data of each record that a query of an earlier state has read, returned or not,
-    if it has values in fields that its class lacks. The keys are the evidence that would identify a
-    copy.
+    """The shape and data of records that queries have read from earlier states, for recognising
+    copies of them. Only records with values in fields that their class lacks are kept. Each is
+    stored under several keys: the `id` of each of its strings and large numbers, and its content.
     """
     _sweep_at: ClassVar[int] = _KEPT
 
@@ -60,7 +60,10 @@ class PastRecords(Origins):
 
     @classmethod
     def exist(cls) -> bool:
-        """Tell whether any record is remembered, so that a command's arguments need a check."""
+        """Tell whether this process remembers any record that it has read from an earlier state.
+
+        If it does not, the arguments of commands need not be searched for such records.
+        """
         return bool(cls.returned or cls._originals)
 
     @classmethod
@@ -93,7 +96,11 @@ class PastRecords(Origins):
 
     @classmethod
     def copy_of(cls, type_: Type, result: Any) -> Any:
-        """Within `read_by`, copy a query's result, and remember the newer fields of its records."""
+        """Copy the result of a query of an earlier state, for the query's caller.
+
+        For each record in the copy, the stored fields that its class lacks are remembered in
+        `returned`. The query must be running under `read_by`.
+        """
         (data,), shapes = passed_on([type_], [result], [])
         with _noted_by(Origins({})) as origins:
             copy = (_codec_of(type_, shapes[0]) if shapes else call_codec(type_)).decode(data)
@@ -104,7 +111,8 @@ class PastRecords(Origins):
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
         """Encode a record, and add its unknown fields if it was read from an earlier state.
 
-        A record that only resembles such a record is noted, so that the node can warn of it.
+        If the record only looks like a copy of a record from an earlier state, it gets no such
+        fields. It is listed in `_resembled` instead, so that the node can give a warning.
         """
         data = codec.encode(record)
         if found := self.returned.get(id(record)):
@@ -117,9 +125,11 @@ class PastRecords(Origins):
         return data
 
     def sent(self, types: Sequence[Type], args: Sequence[Any]) -> tuple[list[Any], bytes] | None:
-        """Return the encoded arguments of a command, and the suffix to append to its call.
+        """Encode a command's arguments, with the fields remembered from earlier states.
 
-        The result is None if no argument is, or resembles, a record from an earlier state.
+        It returns the encoded arguments, and bytes that describe the added fields, which the caller
+        appends to the encoded call. It returns None if no argument is a record from an earlier
+        state, or a possible copy of such a record.
         """
         with _noted_by(self):
             values, shapes = passed_on(types, args, [])
@@ -128,9 +138,11 @@ class PastRecords(Origins):
 
 
 class PutBack(NamedTuple):
-    """The encoded arguments of a command that gets records which were read from an earlier state.
+    """The arguments of a command that is given records which were read from an earlier state.
 
-    `described` is the part of the call's suffix that describes the newer fields of these records.
+    An example is a command that restores a deleted record. The record may have stored fields that
+    the caller's class lacks. `values` are the encoded arguments with these fields, and `described`
+    is the encoded description of the fields, which the caller has appended to the call.
     """
 
     values: list[Any]
@@ -138,7 +150,11 @@ class PutBack(NamedTuple):
 
     @classmethod
     def of(cls, values: list[Any], suffix: bytes) -> PutBack | None:
-        """Return a `PutBack` if the suffix of a call describes records from an earlier state."""
+        """Return a `PutBack` if a call has records that were read from an earlier state, or None.
+
+        `values` are the call's encoded arguments. `suffix` is the bytes that follow the encoded
+        call, in which the caller describes such records.
+        """
         while suffix:
             try:
                 item, suffix = split_first(suffix)
@@ -149,7 +165,11 @@ class PutBack(NamedTuple):
         return None
 
     def arguments(self, types: Sequence[Type], decode: Callable[..., list[Any]]) -> Sequence[Any]:
-        """Decode the arguments with their newer fields; `decode` is `Operation.decode`."""
+        """Decode a call's arguments, and keep track of the fields that the caller's classes lack.
+
+        `types` are the types of the command's parameters, and `decode` is the command's
+        `Operation.decode`.
+        """
         shapes, copies = decode_any(self.described)
         codecs = dict(zip(types, map(_codec_of, types, shapes), strict=False))
         decode = partial(decode, codec_of=lambda one: codecs.get(one) or call_codec(one))

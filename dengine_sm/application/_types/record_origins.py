@@ -29,22 +29,27 @@ ORIGIN = "@"
 the stored data that the record was decoded from.
 """
 PASSED_ON = {"": ""}
-"""A marker in place of `RecordShape.unknown`, which says that the record is being encoded as an
-argument of a timer or task.
+"""A marker that is put into `RecordShape.unknown` to get a codec for the arguments of a timer or
+task. That codec adds the stored fields that a record's class lacks to the encoded record.
 """
 
 Omitted: TypeAlias = Collection[tuple[type, str]]
-"""The fields that a caller does not know, each as a class and a stored name."""
+"""The record fields that a command's caller has not sent, because it runs older code that lacks
+them. Each is given as the record's class and the field's stored name.
+"""
 Incomplete: TypeAlias = dict[int, tuple[Any, dict[str, Any], set[str], Callable[[Any], Any]]]
 """The records among a call's arguments that lack fields of their class, by their ids. Each entry
 has the record, its data, the missing fields, and the function that encodes it for a call.
 """
 INCOMPLETE: ContextVar[Incomplete | None] = ContextVar("incomplete", default=None)
 Carrier: TypeAlias = tuple[Any, dict[str, Any], RecordShape]
-"""An argument of a timer that carries fields which its class lacks, with its data and shape."""
+"""A decoded record whose data has fields that its class lacks, with that data and its shape. Such
+records come from the arguments of timers and tasks, and from queries of earlier states.
+"""
 Resembled: TypeAlias = list[tuple[Trace, dict[str, Any]]]
-"""The arguments that may be copies of records which the caller read from an earlier state. Each has
-its result of `content_of`, and the newer fields of the original.
+"""Describes a call's arguments that look like copies of records which the caller has read from an
+earlier state. Each item has the argument's content, from `content_of`, and the original's data in
+the fields that the caller's class lacks.
 """
 _CARRIERS: ContextVar[list[Carrier] | None] = ContextVar("carriers", default=None)
 
@@ -59,8 +64,9 @@ class OlderArguments(list[Any]):
     incomplete: Incomplete
     carriers: list[Carrier]
     resembled: Resembled | None
-    """The arguments that may be copies of records from an earlier state; None unless the call has
-    or resembles such records. See `past_records.py`.
+    """The arguments that look like copies of records which the caller has read from an earlier
+    state. It is None if the call has neither such records nor possible copies; see
+    `past_records.py`.
     """
 
 
@@ -69,7 +75,11 @@ def arguments_in(
     values: list[Any],
     resembled: Resembled | None = None,
 ) -> Sequence[Any]:
-    """Decode arguments, as `OlderArguments` if a record has other fields than its class."""
+    """Decode a call's arguments, and detect records that were encoded by older or newer code.
+
+    If a record's data has fewer or more fields than its class, or `resembled` has items, the result
+    is an `OlderArguments`, which has the details.
+    """
     tokens = INCOMPLETE.set(found := Incomplete()), _CARRIERS.set(carriers := list[Carrier]())
     try:
         args = decode(values)
@@ -84,16 +94,20 @@ def arguments_in(
 
 
 class Origins:
-    """Remembers the data from which one command has decoded each record with unknown fields.
+    """Keeps the fields that only newer code knows while one command reads and stores records.
 
-    It also tracks the arguments that older code has sent without some fields.
+    A record object has no place for a field that its class lacks. So this class remembers each
+    record's *origin*, the stored data that it was decoded from, and supplies these fields when the
+    record is stored again. It also tracks the arguments that a caller with older code has sent
+    without some fields.
     """
 
     def __init__(self, incomplete: Incomplete, carriers: Sequence[Carrier] = ()) -> None:
         self._data: list[dict[str, Any]] = []
         self._numbers: dict[bytes, int] = {}
-        """The position in `_data` of each record's encoded data. Equal data has one number, so that
-        an unchanged record is encoded to the same bytes as a second decoding of its row.
+        """The position in `_data` of each record that was read from the state, by its encoded data.
+        Records with equal data share a position. That number becomes a part of a record's encoding,
+        so reading a row twice must give the same number, or an unchanged record would look changed.
         """
         self._records: dict[int, tuple[object, int, RecordShape]] = {}
         """Each decoded record by its id, with its position in `_data` and its shape. Holding a
@@ -101,8 +115,9 @@ class Origins:
         """
         self._incomplete, self.must_rerun = incomplete, False
         self._unstored: dict[int, Codec | None] = dict.fromkeys(incomplete)
-        """The ids of the arguments that lack fields and are not stored yet. Each gets the codec of
-        the place where the command stores it.
+        """The ids of the arguments that an older caller has sent without some fields, until the
+        command stores them. The value is None at first. Once the argument is encoded for a row, it
+        is that row's codec for the record, with which `complete` decodes the overwritten record.
         """
         self._defaults = {
             (type(record), key, encode(data_of(record)[key]))
@@ -114,28 +129,33 @@ class Origins:
         """The ids of the objects in the command's arguments."""
         self.copies = Copies()
         self.carried: dict[str, dict[str, StoredShape]] = {}
-        """The shapes of the unknown fields in the arguments of the timer or task that is being
-        stored, by class name and field.
+        """The shapes of the fields that this code lacks, but passes along in the arguments of the
+        timer or task that it is encoding. They are keyed by class name and field name, and go into
+        that timer's or task's stored signature.
         """
         for carrier in carriers:
             self.note(*carrier)
         self.receive(carriers)
         self._carriers = len(self._data)
-        """How many of the first items of `_data` came with the call's arguments, as for a timer,
-        and not from the state.
+        """The number of items at the start of `_data` that came from the call's arguments, such as
+        those of a timer. All later items were read from the state.
         """
         self._numbers.clear()
 
     def receive(self, carriers: Sequence[Carrier]) -> None:
-        """Note the values of unknown fields that the arguments of a timer or task bring along."""
+        """Count the values that a timer's or task's arguments have in fields that this code lacks.
+
+        Newer code has stored these values. They are counted so that their loss can be detected.
+        """
         for _, data, shape in carriers:
             self.copies.received.update(newer_values(shape, data))
 
     def put_back(self, resembled: Resembled) -> None:
-        """Note that the arguments with unknown fields were read from an earlier state.
+        """Note that the caller has read the command's arguments from an earlier state.
 
-        Unlike a timer's arguments, they are only copies of old data, so a command that does not
-        store one of them loses nothing.
+        Such arguments bring values in fields that this code lacks. A timer's arguments may hold the
+        only copy of such values, but these do not, so the command is free to discard them.
+        `resembled` lists further arguments that may be copies of records from an earlier state.
         """
         self.copies = Copies()
         carriers = {n: (exact_traces(*one), one[1]) for n, one in self.noted().items()}
@@ -143,7 +163,10 @@ class Origins:
         self.copies.put_back = carriers | others
 
     def noted(self) -> dict[int, tuple[RecordShape, dict[str, Any]]]:
-        """Return the shape and the stored data of each decoded record, by its number."""
+        """Return the shape and stored data of each record that `note` has remembered.
+
+        The keys are the positions of the data in `_data`.
+        """
         return {number: (shape, self._data[number]) for _, number, shape in self._records.values()}
 
     def note(self, record: object, data: dict[str, Any], shape: RecordShape) -> None:
@@ -160,9 +183,10 @@ class Origins:
         return encode(data) in self._numbers
 
     def data_of(self, number: int, old: dict[str, Any] | None) -> dict[str, Any]:
-        """Return the data from which a record takes its unknown fields when it is stored.
+        """Return the stored data that supplies the fields which a record's class lacks.
 
-        `number` says what the record was decoded from, and `old` is the data that it overwrites.
+        This is called when the record is stored. `number` is the position in `_data` of the data
+        that the record was decoded from, and `old` is the data that the record overwrites, if any.
         """
         # A field may have been added after the timer was scheduled; `old` supplies it.
         if number < self._carriers and old:
@@ -170,11 +194,15 @@ class Origins:
         return self._data[number]
 
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
-        """Encode a record, and add the number of the stored data that it was decoded from.
+        """Encode a record, and note under the key `ORIGIN` where the record came from.
 
-        A record from the command's arguments gets its negated id instead. Newer code may have split
-        the class in two, so a record that moves to a place with other unknown fields gets no
-        number, as if the command had constructed it.
+        A record that was read from the state gets the number of its stored data, from which the
+        fields that its class lacks are restored later. A record from the command's arguments gets
+        its negated `id`.
+
+        Newer code may have split the class in two, so that two places store different extra fields.
+        A record that moves between such places gets no number, as if the command had constructed
+        it.
         """
         data, found = codec.encode(record), self._records.get(id(record))
         if shape.unknown is PASSED_ON:
@@ -209,7 +237,12 @@ class Origins:
         return origin.unknown == place.unknown
 
     def _carrying(self, cls: str, data: Any, origin: dict[str, Any], shape: RecordShape) -> Any:
-        """Add a record's stored unknown fields to its data as an argument of a timer or task."""
+        """Return a record's encoded `data`, with the stored fields that its class lacks added.
+
+        The fields come from `origin`, the data that the record was decoded from. This is for a
+        record that is passed on as an argument, such as to a timer or task, and has to keep these
+        fields.
+        """
         values, unset = {**shape.fills, **origin}, {*data.get(UNSET, ())}
         for key, stored in shape.unknown_shapes.items():
             if key in values:
@@ -221,10 +254,11 @@ class Origins:
         return data | {UNSET: sorted(unset)} if unset else data
 
     def _check_reset(self, cls: type, shape: RecordShape, new: Any, old: Any) -> None:
-        """Check a stored record's changes in the fields that an older caller has not sent.
+        """Check whether a command has changed a field that its caller's older code does not have.
 
-        The new value may come from the default in that caller's argument. So a change to the
-        default fails the command, and any other change gets a warning.
+        Such a field has its default in the command's arguments, and the command may have copied
+        that default into a stored record by accident. So a change to the default fails the command,
+        and any other change gets a warning. `old` and `new` are the stored record's data.
         """
         old = {**shape.fills, **old}
         for key in shape.unknown:
@@ -236,9 +270,11 @@ class Origins:
                     self.copies.note_warning(WarningKind.MAY_BE_DEFAULT, shape.name, key)
 
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
-        """Fill in the fields that an argument lacks from the first stored record it overwrites.
+        """Fill in an older caller's argument from the stored record that the argument overwrites.
 
-        The command then has to run again, so that its code sees these values.
+        A caller with older code sends records without their newer fields. These fields are copied
+        from `old`, the first time that the argument is stored. `must_rerun` is then set, because
+        the command has to run again to see them. `number` is the argument's negated `id`.
         """
         if (codec := self._unstored.pop(-number, None)) and old is not None:
             _, data, missing, data_of = self._incomplete[-number]
@@ -254,9 +290,11 @@ their classes; otherwise None.
 
 
 def traced(codec: Codec, shape: RecordShape) -> Codec:
-    """Wrap the codec of a record that has unknown fields, so that these fields are kept.
+    """Wrap the codec of a record whose class lacks some stored fields, so that they are not lost.
 
-    Decoding remembers the record's stored data in `ORIGINS`, and encoding adds that data's number.
+    Decoding hands the stored data to the running command's `Origins`, which gives it a number.
+    Encoding adds that number to the record's data. Before the row is written, `unknown_fields.kept`
+    replaces the number with the missing fields.
     """
 
     def decode(data: Any) -> Any:

@@ -57,7 +57,7 @@ def hidden_in_repr(cls: Any) -> set[str]:
 
 
 def always(value: Any) -> bool:
-    """Return True: this is the condition for omitting a field that has `exclude=True`."""
+    """Return True, as the test of whether to omit a value from a field with `exclude=True`."""
     return True
 
 

@@ -44,9 +44,10 @@ def has_secret(hint: Any, aliases: tuple[Any, ...] = ()) -> bool:
 
 
 def secret_parts(hint: Any) -> list[str]:
-    """Return which parts of a machine's field are `Secret`: "" for its values, " key" for its keys.
+    """Return whether the keys or the values of a machine's field are marked `Secret`.
 
-    These are the suffixes of the field's name in the row `SECRETS`.
+    The list has " key" if the keys are, and "" if the values are. The caller appends each to the
+    field's name, which gives the entries "orders key" and "orders" of the row `SECRETS`.
     """
     if getattr(concrete_origin(hint), "__name__", "") not in ("dict", "Table"):
         return ["", " key"] * has_secret(hint)

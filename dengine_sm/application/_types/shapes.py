@@ -32,10 +32,13 @@ has a name.
 
 NONE = NoneType.__name__
 WIDENED = "widened"
-"""The kind of a scalar whose rows may hold narrower data; see `widening.py`."""
+"""The kind of a scalar whose type was widened, as from `int` to `Decimal`. Old rows still hold the
+narrower type; see `widening.py`.
+"""
 BARE = "bare member"
-"""The kind of shape with which older code reads its own type out of a stored union, after newer
-code has made that type a union. This kind is never stored.
+"""The kind of shape for a field that is stored as a union, but is no union in this code. For
+example, newer code has changed `int` to `int | str`, and this code still reads the `int` values.
+This kind is never stored.
 """
 
 _REQUIRED = frozenset(["kind", "name", "parts", "members", "bare", "fields", "compared", "fills"])
@@ -100,9 +103,13 @@ class ScalarShape(Shape):
     """The shape of a scalar, of a JSON document, or of a kind that this release does not know."""
 
     narrow: Shape | None = attrs.field(default=None, kw_only=True)
-    """The stored shape, while this code has widened the type and that is not deployed yet."""
+    """The stored shape, if it is narrower than this code's type and the change is not deployed yet;
+    otherwise None. An example is a stored `int` where the code has `Decimal`.
+    """
     wide: str = attrs.field(default="", kw_only=True)
-    """The stored kind, if newer code has widened it beyond the kind that this code has."""
+    """The kind of the stored type, if newer code has made it wider than this code's type; otherwise
+    "". An example is "Decimal" where this code has `int`.
+    """
 
 
 @attrs.frozen(eq=False, slots=False)
@@ -120,7 +127,9 @@ class CollectionShape(Shape):
 
     parts: Sequence[Shape] = ()
     length: int = 0
-    """The fixed length of the stored tuple, while this code allows any length; otherwise 0."""
+    """The length of the stored tuple, if the schema has a fixed length, as in `tuple[int, int]`,
+    but this code has `tuple[int, ...]`; otherwise 0.
+    """
 
     @property
     def is_open(self) -> bool:
@@ -185,13 +194,18 @@ class RecordShape(Shape):
     dropped: Sequence[str] = ()
     """The fields that were removed, and that old values may still hold."""
     carried: Sequence[str] = ()
-    """In the signature of a timer or task, the fields that the scheduling code did not have."""
+    """For a record in the arguments of a timer or task: the stored fields that were passed along
+    with the record, although the code that scheduled the timer or task did not know them.
+    """
     pending: Sequence[str] = ()
     """The fields that this code adds to the stored type; only their defaults can be written yet."""
     required: Sequence[str] = ()
     """The fields that are optional in this code, but that the stored type still requires."""
     unknown: Mapping[str, str] = {}
-    """The annotation of each stored field that this code's class, or an older caller, lacks."""
+    """The stored fields that the running code does not know, each with its annotation as text. A
+    field counts as unknown if the record's class lacks it, or if a caller with older code has not
+    sent it.
+    """
     unknown_shapes: Mapping[str, StoredShape] = {}
     """The shape of each stored field that this code's class lacks."""
     needed: Sequence[str] = ()
@@ -220,7 +234,11 @@ def closure(start: Any, parts_of: Callable[[Any], Iterable[Any]]) -> list[Any]:
 
 
 def member_in(data: Any, bare: str | None) -> tuple[str | None, Any]:
-    """Split a union's data into the member's name and its data; for None, the name is None."""
+    """Return which member of a union some encoded data holds, and the member's own data.
+
+    For example, `{"|int": 5}` gives `("int", 5)`. Data without such a tag belongs to the member
+    named `bare`, and None gives `(None, None)`.
+    """
     if type(data) is dict and len(data) == 1 and str(tag := next(iter(data)))[:1] == "|":
         return tag[1:], data[tag]
     return None if data is None else bare, data
@@ -253,7 +271,11 @@ def _class_for(stored: StoredShape) -> type[Shape]:
 
 
 def _converted(cls: type[Shape], key: str, value: Any, convert: Callable[[Any], Any]) -> Any:
-    """Return the value of a node's field, with `convert` applied to the shapes in it."""
+    """Apply `convert` to the shapes within `value`, the attribute `key` of a shape of class `cls`.
+
+    For example, each shape in a record's `fields` is converted. The value of an attribute that
+    holds no shapes is returned unchanged.
+    """
     if key == "parts":
         return [*map(convert, value)]
     if key == "fields" or (key == "members" and cls is UnionShape):
@@ -284,7 +306,11 @@ def parse_shape(stored: StoredShape) -> Shape:
 
 
 def cycles_in(root: Shape) -> dict[Shape, int]:
-    """Return the nodes that close a cycle, numbered in the order of a depth-first search."""
+    """Return the shapes within `root` that contain themselves, with a number for each.
+
+    For each cycle, only the shape at which a depth-first search enters it is returned. The numbers
+    follow the order of that search.
+    """
     is_open: dict[Shape, bool] = {}
     numbers: dict[Shape, int] = {}
 

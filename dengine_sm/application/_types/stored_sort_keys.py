@@ -91,9 +91,11 @@ def _sortable(shape: Shape, data: Any) -> Any:
 
 @attrs.frozen
 class Tuples:
-    """Describes a tuple in a sort key that is, or contains, a named tuple.
+    """Describes where a sort key has named tuples, and which fields they have.
 
-    With two such descriptions, `refit` converts a sort key between two versions of a named tuple.
+    A sort key holds a named tuple's fields by position, so it changes if fields are added or
+    reordered. Given the old and the new description, `refit` converts a sort key. One instance
+    describes one tuple, and its `parts` describe the tuples within it.
     """
 
     parts: tuple[Tuples | None, ...]
@@ -104,14 +106,16 @@ class Tuples:
     """The sort keys of the defaults of fields that were added."""
     name: str = attrs.field(default="", eq=False)
     is_ambiguous: bool = False
-    """Whether `parts` are the members of a union, of which a sort key does not tell which it holds.
+    """Whether this place in the sort key is a union of several kinds of tuple, which `parts` lists.
+    A sort key does not show which of them it holds, so `refit` leaves it unchanged.
     """
 
     @classmethod
     def at(cls, shape: Shape, paths: Sequence[Sequence[str]], values: SortValues) -> Tuples | None:
-        """Describe the tuples in the sort keys of the fields at `paths`, or else of whole values.
+        """Describe the named tuples in the sort keys of an index; None if there are none.
 
-        The result is None if these sort keys have no named tuple.
+        `shape` is the shape of the indexed values, and `paths` are the indexed fields. Without
+        paths, the whole value is the sort key. `values` says what enum members sort as.
         """
         parts = tuple(cls._among([*shapes_at(shape, path)], values) for path in paths or [()])
         return cls(parts) if len(parts) > 1 and any(parts) else parts[0]
@@ -132,12 +136,14 @@ class Tuples:
         return found[0] if len({*found}) == 1 else cls(tuple(found), is_ambiguous=True)
 
     def refit(self, key: Parsed, source: Tuples | None) -> Parsed:
-        """Convert a sort key whose named tuples have other fields to the fields described here.
+        """Convert a sort key from another version of its named tuples to the version in `self`.
+
+        Fields are reordered by name, and missing fields get their defaults.
 
         Args:
             key: the parsed sort key.
-            source: describes the tuples in `key`. None means that they are those described here,
-                but from before fields were added.
+            source: describes the version that `key` has. None stands for the version in `self`,
+                except that the fields which were added last may be missing.
         """
         if isinstance(key, bytes) or self.is_ambiguous or (source and source.is_ambiguous):
             return key
@@ -168,7 +174,10 @@ class Tuples:
             yield from part.all()
 
     def has_fills(self) -> bool:
-        """Tell whether a tuple has gained fields, so that older sort keys may be shorter."""
+        """Tell whether a named tuple in the sort key has gained fields since it was first stored.
+
+        Sort keys that were stored before then lack these fields.
+        """
         return any(one.fills for one in self.all())
 
 

@@ -174,9 +174,11 @@ class Structure(Type):
     def _with_missing(
         self, own: RecordShape, stored: RecordShape, place: str, merge: Merge
     ) -> RecordShape:
-        """Return the class's shape `own`, with the stored fields that the class lacks noted in it.
+        """Return the class's shape `own`, extended by the stored fields that the class lacks.
 
-        Each such field becomes `unknown`, so that its data is kept, or else `dropped`.
+        While the stored schema stays in force, these fields are listed as `unknown`, so that their
+        data is kept. For a deploy they are listed as `dropped`, unless they only travel in the
+        arguments of a timer or task. Changes and problems are reported to `merge`.
         """
         missing = sorted(stored.fields.keys() - own.fields.keys())
         for key in missing:
@@ -267,7 +269,11 @@ class Structure(Type):
         }
 
     def _noted(self, record: Any, data: dict[str, Any], codec: Codec) -> Any:
-        """Return a decoded record, and add it to `INCOMPLETE` if an argument lacks fields."""
+        """Return `record`, and note it if it is an argument that was sent without some fields.
+
+        A caller with older code omits the fields that it does not have. While arguments are being
+        decoded, `INCOMPLETE` collects such records.
+        """
         if (found := INCOMPLETE.get()) is not None:
             required = {key for name, key in self.keys.items() if name not in self.optional}
             if missing := required - data.keys():
@@ -306,7 +312,11 @@ class Structure(Type):
 
 
 def _identify_any(value: Any) -> Any:
-    """Return data that identifies a result of an attrs field's `eq` function in every process."""
+    """Return comparable data for the key that an attrs field's `eq=` function has returned.
+
+    Records that are dict keys or set items are looked up by such data, so it has to be the same in
+    every process. The items of a set are therefore sorted.
+    """
     if isinstance(value, tuple | list):
         return [*map(_identify_any, value)]
     if isinstance(value, set | frozenset):

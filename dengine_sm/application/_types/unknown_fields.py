@@ -28,10 +28,10 @@ from dengine_sm.application._types.structures import UNSET
 
 
 def kept(shape: Shape, new: Any, old: Any) -> Any:
-    """Return the data `new`, with the fields that only newer code knows taken over from `old`.
+    """Return the encoded value `new`, with the fields added that only newer code knows.
 
-    `old` is the data that `new` replaces, or None. A record that the command has read keeps its own
-    unknown fields instead.
+    A record that the command has read from the state gets back its own values of these fields. Any
+    other record gets them from `old`, the encoded value that `new` overwrites, which may be None.
 
     Raises:
         NotInForceError: a new record omits a field that is about to be dropped and has no default.
@@ -106,9 +106,11 @@ def kept_items(
 
 
 def note_replaced(shape: Shape, new: list[Any], old: list[Any]) -> None:
-    """Note the constructed items of an assigned container that replace stored items.
+    """Note the stored items that an assignment such as `self.users = {...}` overwrites.
 
-    They do not get the unknown fields of the stored items, so the command may lose their values.
+    `new` and `old` are the encoded items, paired by key or position. A newly constructed item lacks
+    the fields that only newer code knows. If the old item's values in these fields are lost, the
+    command fails at its end.
     """
     if origins := ORIGINS.get():
         moved = {repr(known_in(shape, one)) for one in new if not _is_built(shape, one)}
@@ -118,9 +120,9 @@ def note_replaced(shape: Shape, new: list[Any], old: list[Any]) -> None:
 
 
 def _is_built(shape: Shape, data: Any) -> bool:
-    """Tell whether data has a record with unknown fields that the command has not read.
+    """Tell whether encoded data has a record that was constructed, and not read from the state.
 
-    Records that are nested within another record with unknown fields do not count.
+    Only records whose class lacks some stored fields count, and of nested ones only the outermost.
     """
     if isinstance(shape, RecordShape) and shape.unknown and data is not None:
         return bool(data.get(ORIGIN, -1) < 0)

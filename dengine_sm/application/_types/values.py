@@ -285,7 +285,7 @@ def call_codec(type_: Type) -> Codec:
 
 
 class EarlierCodecs(Protocol):
-    """The encoding of values that clients and sessions of release 6286cdb have."""
+    """Returns the codecs of release 6286cdb, for the calls and sessions of its clients."""
 
     def __call__(self, type_: Type, /) -> Codec:
         """Return the codec of a type."""

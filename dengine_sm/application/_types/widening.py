@@ -65,13 +65,15 @@ def narrowed(shape: Shape, value: Any) -> Any:
 
 
 def adapted(codec: Codec, shape: ScalarShape, refuse: Callable[[str], Exception]) -> Codec:
-    """Adapt the codec of a scalar or `Literal` to rows that hold a wider or narrower type.
+    """Adapt a scalar's or `Literal`'s codec to stored data of a wider or narrower type.
+
+    For example, the code has `Decimal`, but old rows hold an `int`, or the reverse.
 
     Args:
         codec: the codec of the code's own type.
-        shape: the merged shape. It has `wide` if the stored type is wider, and `narrow` while the
-            stored type is still narrower.
-        refuse: makes the error for a value that the stored type lacks.
+        shape: says how the stored type differs. Its `wide` is set if the stored type is wider. Its
+            `narrow` is set if the stored type is narrower, until the wider type is deployed.
+        refuse: makes the error for writing a value that the narrower stored type cannot hold.
     """
 
     def decode_wide(data: Any) -> Any:
