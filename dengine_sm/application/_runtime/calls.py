@@ -74,13 +74,17 @@ class Call:
     the conformance kit watches for such reads.
     """
     put_back: PutBack | None = None
-    """The arguments in full, if they hold records that were read from an earlier state and have
-    fields that the caller's classes lack. `values` is without these fields.
+    """The arguments including the stored fields that the caller's classes lack, if the caller has
+    read records for them from an earlier state; otherwise None. `values` has the same arguments
+    without these fields.
     """
 
     @property
     def codec_of(self) -> Callable[[Type], Codec]:
-        """The function that gives a type's codec for the arguments and the answer of this call."""
+        """The function that returns the codec of an argument's or the answer's type.
+
+        A call without a `data_name` comes from release 6286cdb, and gets that release's codecs.
+        """
         return adapter(EarlierCodecs) if self.data_name is None else call_codec
 
     def decode(self, caller: Operation[Any, Any, Any]) -> Sequence[Any]:
@@ -209,7 +213,10 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
 
 
 def query_in(machine: MachineClass, data: bytes) -> tuple[Call, Sequence[Any]]:
-    """Return a client's query of the class in force, and its arguments; or raise TypeError."""
+    """Decode a query that a client has sent; return the call and its arguments.
+
+    It raises TypeError unless the query fits `machine`, the version of the class that is deployed.
+    """
     item, suffix = _split(data)
     call = _call_for(machine, item)
     if call is not None and call.data_name not in (None, machine.data_name):

@@ -64,7 +64,7 @@ logger = logging.getLogger("dengine_sm.application")
 
 
 class _SupportsPresent(Protocol):
-    """An `EvaluationContext` that also tells the wall-clock time, even if the log is ahead."""
+    """An `EvaluationContext` that can read the wall clock, even if the log's time is later."""
 
     def present(self) -> tuple[int, int]:
         """Return the wall-clock time and the elapsed time, in ms.
@@ -83,17 +83,18 @@ class _SupportsTemporary(Protocol):
 
 
 class _Batch:
-    """The requests or maintenance of one commit, and what their evaluations have found so far.
+    """The requests or maintenance of one commit, and what is remembered between its retries.
 
     Attributes:
-        may_regroup: whether the batch may be handed back unanswered, so that the node's next turn
-            with the write lease also carries the calls that have arrived meanwhile.
+        may_regroup: whether the batch may be handed back unanswered while the node waits for the
+            write lease. The next batch then also has the calls that have arrived meanwhile.
         passes: how often the batch has waited for another node to run a timer.
         wants_lease: whether to take the write lease even if no node has it. It is False at first,
             so that a commit without contention is one append.
-        has_lost: whether an effect of the batch has lost a conflict.
+        has_lost: whether an effect of the batch was rejected, because another node wrote first.
         was_repaired: whether the state was rebuilt because an evaluation found it damaged.
-        backlog: the due timers that remain after timers alone have filled an effect.
+        backlog: the due timers that still have to run, if the last evaluation reached its limit of
+            time or size with timers alone.
     """
 
     def __init__(self, requests: Sequence[Call | bytes], maintenance: Maintenance) -> None:
@@ -126,8 +127,9 @@ class Evaluator:
         """The timings of the evaluations of the batch that is being evaluated or appended."""
         self._passed: set[int] = set()
         self._passing = 0
-        """How many of the first requests have already waited for a chain of timers that schedule
-        each other. These requests do not wait for the due timers in `_passed`.
+        """How many requests at the front of the queue have already waited their share for a chain
+        of timers that schedule each other. They run without waiting for the chain's next timers,
+        which are in `_passed`.
         """
         self._note = TimerNote(
             context.directory / "TIMER", code_of(*self._state().newest.operations.values())
@@ -139,7 +141,11 @@ class Evaluator:
         return state
 
     async def start(self) -> int:
-        """Make the log hold effects instead of calls, and offer this program's schema.
+        """Prepare the log for this node's commits, and announce this program's schema in it.
+
+        A new or old log is first switched to holding effects, which are changed rows. If the log
+        has calls from before that switch, the result is the log index of the switch, and otherwise
+        0.
 
         Raises:
             SchemaError, ConversionFailed: the class does not fit the state.
@@ -328,10 +334,11 @@ class Evaluator:
         return effect, answers
 
     async def _prepare_retry(self, batch: _Batch, answered: int) -> CommitLogError | None:
-        """Prepare a batch whose effect has lost a conflict for its next evaluation.
+        """Prepare to evaluate a batch again, after another node's write has invalidated it.
 
-        The effect has changed nothing, so a retry is safe. But an evaluation that outlasts the
-        write lease could lose for ever, so its slow timer is parked, or its slow command left out.
+        The rejected effect has changed nothing, so a retry is safe. But an evaluation that takes
+        longer than the write lease would be rejected every time. In that case the slow timer is
+        quarantined, or the batch is cut off before the slow command.
 
         Returns:
             The error for the first request, if that request is itself too slow; otherwise None.
@@ -355,9 +362,10 @@ class Evaluator:
         return None
 
     async def _append_answered(self, effect: Effect, first: Call | bytes) -> ApplyResult:
-        """Append the effect of some requests.
+        """Append an effect that answers requests, of which `first` is the first.
 
-        A busy node of a cluster queues for its next turn with the write lease in the same append.
+        If this node is busy and competes with other nodes, the same append also queues it for the
+        write lease again, which saves a round trip.
         """
         if not self._node or self._is_temporary or isinstance(first, bytes):
             return await self._append_evaluated(effect)

@@ -34,19 +34,27 @@ from dengine_sm.storage._overlay import Overlay
 SIGNATURE = b"\x01call "
 
 Run: TypeAlias = tuple[tuple[int, ...], bytes, Iterable[bytes] | str]
-"""The record of one run of a command or timer. It has the random seed, whose second item is the
-request's position in the batch; the encoded call of a timer, or b""; and the keys of the rows
-written, or the name of the exception's class.
+"""What the history needs to know about one run of a command or timer, as three items.
+
+The first is the run's random seed, a tuple whose item 1 is the request's position in the batch. The
+second is a timer's encoded call, or b"" for a command. The third is the keys of the rows that the
+run wrote or, if it raised, the name of the exception's class.
 """
 
 
 class Notes:
-    """Stores the rows that the history needs to show calls: signatures and secret places."""
+    """Writes the rows with which the history can show calls without the application's code.
+
+    These rows hold the parameters of each command, and the names of all fields and parameters that
+    are marked `Secret`.
+    """
 
     def __init__(self, newest: MachineClass) -> None:
         self._newest = newest
         self._stored: dict[tuple[int, str], bytes] = {}
-        """The ids of the signatures that were seen in the state, by version and name."""
+        """The id of each command signature that is known to be stored already, by the version of
+        the class and the command's name.
+        """
         marks = sorted({one for cls in newest.versions.values() for one in _marks_of(cls)})
         self._marks, self._checks_marks = encode(marks) if marks else None, True
 
@@ -62,7 +70,11 @@ class Notes:
                 rows.update({SECRETS: self._marks})
 
     def sign(self, rows: Overlay, requests: Sequence[Call | bytes]) -> list[bytes]:
-        """Return the ids of the calls' signatures, and store the missing ones."""
+        """Return the signature id of each command that `requests` call.
+
+        A signature has a command's parameters and their types, which the history needs to show a
+        call. Signatures that are not in `rows` yet are added.
+        """
         ids = []
         for called in {(one.version, one.name): 0 for one in requests if type(one) is Call}:
             if id := self._stored.get(called) or self._add(rows, *called):
@@ -83,7 +95,11 @@ class Notes:
 
 
 def _marks_of(cls: MachineClass) -> Iterator[str]:
-    """Yield the places that `Secret` marks in a class."""
+    """Yield the name of everything that is marked `Secret` in a `Machine` class.
+
+    Examples are "orders" for a field, "Order.card" for a record's field, and "pay(card)" for a
+    parameter.
+    """
     for field in cls.fields.values():
         yield from (field.stored_as + part for part in field.secrets)
         yield from marks_in(*field.types)
@@ -93,7 +109,7 @@ def _marks_of(cls: MachineClass) -> Iterator[str]:
 
 
 def marks_in(*types: Type) -> set[str]:
-    """Return the places that `Secret` marks in the records within some types."""
+    """Return the `Secret` fields of all records within some types, each as "Class.field"."""
     records = [one for type_ in types for one in type_.reachable() if isinstance(one, Structure)]
     return {f"{one.name}.{key}" for one in records for key in one.secrets}
 
@@ -101,7 +117,11 @@ def marks_in(*types: Type) -> set[str]:
 def outcomes_of(
     answers: Sequence[tuple[bool, Any]], runs: Sequence[Run], changes: Mapping[bytes, Any]
 ) -> tuple[list[Any], list[Any]]:
-    """Return the outcome of each request and of each timer that ran, for an effect's notes."""
+    """Return how each request and each timer of a batch has ended, for the history.
+
+    The result is one list for the requests and one for the timers, in the form that the module's
+    docstring describes.
+    """
     outcomes: list[Any] = [None if succeeded else False for succeeded, _ in answers]
     timers, number_of = [], None
     if len(runs) > 1 or CONVERTING in changes:

@@ -31,15 +31,17 @@ logger = logging.getLogger("dengine_sm.application")
 
 
 class SharedBacklog(Backlog):
-    """The due timers that the requests of a batch wait for.
+    """The due timers that have to run before the requests of a batch.
 
-    It leaves out the timers in `passed`, for which an earlier request has already stopped waiting.
+    `passed` has the timers that are left out. They continue a long chain of timers that schedule
+    each other, for which an earlier request has already waited up to the limit.
     """
 
     passed: set[int]
     chain_end = 0
-    """The value of `Timers.count` at the end of the last batch, if a timer has scheduled another
-    timer that is due at once; otherwise 0.
+    """The number of the newest timer at the end of the last batch, if timers are scheduling further
+    timers that are due at once; otherwise 0. The requests do not wait for due timers with higher
+    numbers, which another node has added by continuing that chain.
     """
 
     def __contains__(self, number: int) -> bool:
@@ -59,22 +61,24 @@ class DueTimers:
         """
         self.may_run = True
         self.backlog: SharedBacklog | None = None
-        """The due timers that a request still waits for, if the batch became full before they ran.
+        """The due timers that still have to run before the next request, if the batch reached its
+        limit of time or size while it ran timers; otherwise None.
         """
         self.resumed: SharedBacklog | None = None
         """The `backlog` of the previous batch, if that batch was committed; the next batch
         continues with these timers.
         """
         self.passed: set[int] = set()
-        """The due timers that the batch's requests do not wait for, because they continue a chain
-        of timers that schedule each other beyond its limit.
+        """The due timers that this batch's requests do not wait for.
 
-        Without this set, each request would wait for a further stretch of the chain, and delay all
-        requests after it.
+        Due timers normally run before any request. But timers can schedule each other without end,
+        so a request waits for only a limited number of them. The timers beyond that limit are
+        listed here, so that the following requests do not each wait for the chain again.
         """
         self.passed_before: set[int] = set()
-        """The initial value of `passed` for the next batch: the timers that its requests have
-        stopped waiting for in earlier batches.
+        """The due timers that the requests of the next batch do not wait for, because these
+        requests have already waited in an earlier batch for a chain of timers that schedule each
+        other. Each batch begins with a copy of this set as its `passed`.
         """
         self.readers: dict[bytes, ArgumentReader | None] = {}
         """The cached decoder of timers' arguments for each signature id, under the present schema;
@@ -85,7 +89,9 @@ class DueTimers:
         unchanged, the next request need not look for timers.
         """
         self.postponed: set[bytes] = set()
-        """The signatures of the timers that this batch could not run."""
+        """The signature ids of the due timers that this batch has postponed, because they need
+        other code or a deploy.
+        """
         self.waiting: dict[int, tuple[str, int]] = {}
         """The command and the new due time of each timer that this batch has postponed, by timer
         number. The node adopts them once the batch is committed.
@@ -140,7 +146,10 @@ class DueTimers:
         return True
 
     def _due_after(self, count: int) -> list[int]:
-        """Return the due timers that were scheduled after `Timers.count` returned `count`."""
+        """Return the numbers above `count` whose timers are due.
+
+        Timers are numbered in the order of scheduling, so these are the newest timers.
+        """
         evaluation = self._evaluation
         timers, times = evaluation.scope.timers, (evaluation.elapsed_ms, evaluation.time_ms)
         numbers = range(count + 1, timers.count() + 1)

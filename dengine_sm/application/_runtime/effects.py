@@ -53,7 +53,10 @@ _EFFECT, _WAIT, _END = range(3)
 _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str], _END: [int, int]}
 _OVERHEAD_BYTES, _FIRST_PART_BYTES = 100, 4096
 _RESERVATION = b"reserved silence "
-"""The prefix of a reservation's id. It is longer than an effect's id, so the two never clash."""
+"""The prefix of the id in a reservation entry, with which a node asks for more time to renew the
+write lease. That entry has the form of an effect. The prefix is longer than a real effect's id, so
+the two cannot be confused.
+"""
 _SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
 """The command name in the entry that switches a log from calls to effects.
 
@@ -74,10 +77,13 @@ class Progress:
     time_ms: int = 0
     elapsed_ms: int = 0
     rows: int = 0
-    """The number of rows besides this one; a scan that finds fewer shows that a row was lost."""
+    """The number of rows in the state, without the row `STATE`. A scan that finds another number
+    shows that the state is damaged.
+    """
     switched_at: int = 0
-    """The log index of the entry that switched the log from calls to effects; 0 before the switch.
-    Once the first effect is applied, it is the index of that effect.
+    """The log index from which the log holds effects (changed rows). Before it, an old log holds
+    calls. It is 0 at first, then the index of the entry that announces the switch, and finally the
+    index of the first effect.
     """
     has_old_entries: bool = False
     base: bytes = b""
@@ -86,7 +92,9 @@ class Progress:
     turn: int = 0
     """A counter that rises whenever the write lease changes hands or is renewed."""
     staged: bytes = b""
-    """The id of the large effect whose first parts are stored, while its last part is awaited."""
+    """The id of an effect that is split over several log entries, and whose last entry has not been
+    applied yet; otherwise empty. A reservation of the write lease stores its id here too.
+    """
     parts: int = 0
 
     def pack(self) -> bytes:
@@ -124,7 +132,7 @@ class Progress:
 
     @property
     def reserved_s(self) -> float:
-        """For how long the holder of the write lease has said that it may not renew, or 0."""
+        """How long the write lease's holder has asked the others to wait for a renewal, or 0."""
         if self.turns and self.staged.startswith(_RESERVATION):
             time_ms, _, node = self.staged.removeprefix(_RESERVATION).partition(b" ")
             if node == self.turns[0].encode() and time_ms.isdigit():
@@ -237,13 +245,16 @@ class Applying:
         self.rejected: set[int] = set()
         """The positions of the rejected entries in their block."""
         self.values: dict[int, bytes] = {}
-        """The encoded answer of each entry, by the entry's position in its block. Only the logged
-        calls of format 1 have answers; effects have none.
+        """The encoded answers of the applied entries, by each entry's position in its block. Only
+        an old log (format 1) has answers, because its entries are calls that run when they are
+        applied.
         """
         self.accepted: Effect | None = None
         """The effect that was accepted last."""
         self.notes: list[tuple[int, bytes]] = []
-        """The log index and the notes of each accepted effect."""
+        """The log index of each effect that was accepted, with the effect's `notes`, which tell the
+        history which commands ran.
+        """
 
     def apply(self, block: EntryBlock, start: int = 0, own: OwnEntry = NO_ENTRY) -> None:
         """Apply a block's entries from a position on.
@@ -353,10 +364,11 @@ def changes_after(
 def commits(
     rows: Rows, write: Callable[[dict[bytes, bytes | None]], object], entries: Iterable[Entry]
 ) -> Iterator[tuple[Entry, Effect]]:
-    """Apply entries one at a time, and yield each accepted effect before its rows are written.
+    """Replay log entries, and yield each entry that commits an effect, with that effect.
 
-    The logged calls of format 1 need the application's code, so they are skipped, and only set
-    `has_old_entries`. The first effect replaces all that they would have written.
+    During the yield, `rows` still has the state before the effect; `write` then applies it. An old
+    log (format 1) begins with calls, which only the application's code could replay. They are
+    skipped, which is safe because the first effect after them holds the whole state.
     """
     progress = Progress.unpack(rows.get(STATE))
     for entry in entries:

@@ -83,8 +83,9 @@ class Evaluation:
         the service.
         """
         self.check_code: Callable[[bytes | None, Code], None] = lambda service, command: None
-        """A callback that warns if a command runs with undeployed code on a node that is not the
-        service. It gets the row `SERVICE` and the command.
+        """A callback that runs before each command on a node that is not the service. It warns, or
+        raises in strict mode, if the command's code differs from the code that the service has
+        deployed. Its arguments are the row `SERVICE` and the command.
         """
         self.decimal_context: Context | None = None
         """The service's `decimal` context, for code without a caller, such as timers; None to use
@@ -112,7 +113,11 @@ class Evaluation:
         self.follow_schema()
 
     def follow_schema(self) -> None:
-        """Bind `scope` to the schema in the rows and to its class, if the rows have a schema."""
+        """Update `scope`, in which commands run, to the stored schema and the batch's times.
+
+        A changed schema, as after a deploy, gets a new scope. Nothing happens if the rows have no
+        schema yet.
+        """
         if (row := self.rows.get(SCHEMA)) is not None:
             if row != self._schema:
                 self.scope, self._schema = Scope(self._bind(self.rows), self.rows), row
@@ -120,9 +125,10 @@ class Evaluation:
             self.scope.set_times(self.time_ms, self.elapsed_ms)
 
     def stay_behind(self, log_ms: int) -> None:
-        """Record that the log's time is ahead of this node's wall clock.
+        """Store this batch's time, which is earlier than `log_ms`, the time of the log.
 
-        If the clock has just jumped back, the next runs of periodic commands are planned again.
+        That happens after the wall clock was set back, since the log's time never goes back. If the
+        clock has just jumped, the next runs of periodic commands are planned again.
         """
         if wall_clock.record(self.rows, log_ms, self.time_ms, self.elapsed_ms):
             periodic.set_back(self.rows, self.time_ms)
@@ -240,7 +246,11 @@ class Evaluation:
         return self._pending(text) if call.version > version else refusal(text)
 
     def _pending(self, text: str) -> bytes:
-        """Return an encoded `DeployPending`, or the plain refusal that a replayed call once got."""
+        """Return the encoded error `DeployPending`, for a call that has to wait for a deploy.
+
+        In the replay of an old log, it returns a plain refusal, because the call got that answer
+        when it first ran.
+        """
         return refusal(text) if self.rows.is_replaying else answer_of(DeployPending(text), None)
 
     def arguments_of(self, call: Call) -> Sequence[Any]:

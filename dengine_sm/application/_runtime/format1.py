@@ -16,7 +16,10 @@ class EarlierLog(Protocol):
     def __call__(
         self, state: ApplicationState, block: EntryBlock, start: int, applying: Applying
     ) -> int:
-        """Apply entries through the one that switches to effects; return the next position."""
+        """Apply the block's logged calls from `start` on, and return the next position in it.
+
+        It stops after the entry that switches the log from calls to effects.
+        """
 
 
 class EarlierSnapshot(Protocol):

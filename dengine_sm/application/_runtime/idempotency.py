@@ -92,10 +92,10 @@ class IdempotencyKeys:
         return _digest_of(call.name, values)
 
     def _canonical(self, call: Call) -> list[bytes]:
-        """Return two digests of a call that stay the same when the arguments' types are edited.
+        """Return two digests by which a retry is recognised after its argument types were edited.
 
-        The first covers the values. The second covers which member of each union they are, and is
-        empty without a union.
+        The first digest covers the call's name and the values of its arguments. The second covers
+        which union member each value is, such as `int` in `int | str`, and is empty without unions.
         """
         operation, tags = caller_of(self._newest, call.version, call.name), list[str]()
         plain = zip(operation.types, operation.plainest(call.values), strict=False)

@@ -39,8 +39,9 @@ UNSAFE_TO_RAISE = (SystemExit, GeneratorExit, CancelledError, StopIteration, Cor
 process or task, or start a rebuild.
 """
 _BINDINGS = 4
-"""How many bindings of the class to a schema are cached. A program that awaits its deploy reads by
-two schemas.
+"""How many `Binding` objects are cached, each of which maps the class to one stored schema. A
+program whose deploy is pending needs two: for the present schema, and for the schema after the
+deploy.
 """
 
 
@@ -59,12 +60,14 @@ class ReadableState:
         self.rehearsal: Rehearsal | None = None
         """The dry run of this program's deploy, until the deploy has taken effect."""
         self.is_private = False
-        """Whether the state is one process's own copy. Its queries may then preview this program's
-        deploy without the agreement of other nodes.
+        """Whether this process only reads the state, as with a read cache. A query that needs this
+        program's newest version then runs on a preview of its deploy, even if other nodes lack that
+        version.
         """
         self.is_past = False
-        """Whether this is an earlier state or a backup. A query on such a state may return records
-        that a later command stores again.
+        """Whether this is an earlier state or a backup. Queries then remember the stored fields
+        that this code's classes lack, so that a command can store a returned record again without
+        losing them.
         """
         self.metrics = CallMetrics()
         """The metrics of the calls that have run on this state; a node's server exports them."""
@@ -88,16 +91,19 @@ class ReadableState:
         return progress
 
     def bind(self, rows: Rows) -> Binding:
-        """Return the binding for the schema in some rows, or raise `SchemaError`."""
+        """Return the `Binding` that maps this program's fields to the schema stored in `rows`.
+
+        It raises `SchemaError` if this program's class does not fit that schema.
+        """
         if (binding := self._bindings.get(row := rows.get(SCHEMA))) is None:
             binding = Binding(self.newest, rows, self.limits)
             self._bindings = dict([*self._bindings.items(), (row, binding)][-_BINDINGS:])
         return binding
 
     def scope_on(self, rows: Overlay) -> Scope:
-        """Return the scope of a machine instance on some rows, at the present time.
+        """Return a `Scope` with a `Machine` instance that reads `rows`, at the present time.
 
-        If the rows have no schema yet, it is a new machine of the oldest version.
+        If the rows have no schema yet, the instance is a new machine of the oldest version.
         """
         if (row := rows.get(SCHEMA)) is None:
             rows.update(first_rows(schema.version_of(self.newest, min(self.newest.versions))))
@@ -141,23 +147,27 @@ class ReadableState:
         return rehearsal
 
     def rehearsed(self, rows: Rows, target: Target) -> Changes:
-        """Return the changes that deploy this program on some rows of this state."""
+        """Return the row changes that deploying this program would make to `rows`."""
         return self._rehearsal().changes(rows, target)
 
     def keep_rehearsal(self, rehearsal: Rehearsal) -> None:
-        """Keep a dry run of the deploy informed of all later writes, until the schema changes."""
+        """Adopt a dry run of this program's deploy, and keep it until the schema changes.
+
+        The dry run is told of all later writes, so that it need not check every row again.
+        """
         with closing(self.view()) as view, self.errors("read"):
             self._rehearsed_on, self.rehearsal = self.bind(view), rehearsal
 
     def _forget_rehearsal(self, binding: Binding) -> None:
-        """Drop the dry run of the deploy to free its memory, if the schema has changed since."""
+        """Free the dry run of the deploy, if `binding` is not that of the schema it ran on."""
         if self._rehearsed_on is not binding:
             self.rehearsal = None
 
     def _preview(self) -> View:
-        """Return a read view of the rows as this program's deploy will leave them.
+        """Return a read view of the rows as they will be after this program's deploy.
 
-        A new version of the class is left out while it waits for the agreement of other nodes.
+        The view stays at the newest version of the class that all live nodes have, unless the state
+        is this process's own copy.
         """
         with self._rehearsal().lock, self.errors("read"):
             view = self.view()
@@ -295,7 +305,11 @@ class PatchedView(Patched):
 
 
 def raise_if_foreign(error: BaseException) -> None:
-    """Raise an error again if it comes from a signal or from the node, and not from the query."""
+    """Re-raise an error that was caught during a query, unless the query's code caused it.
+
+    Ctrl-C and the errors of the node are re-raised, for example, instead of becoming the query's
+    answer.
+    """
     raise_interruption(error)
     # Ctrl-C reaches only the main thread. If the storage has failed, `query` raises the storage's
     # error later.

@@ -150,7 +150,10 @@ class ApplicationState(ReadableState):
 
     @contextmanager
     def pinned(self) -> Iterator[Rows]:
-        """Yield a read view of the present rows for another thread, which may outlast the block."""
+        """Yield a read view of the present rows, and close the view when the block ends.
+
+        Another thread may still be reading then. That is safe: its next read raises an error.
+        """
         with closing(ClosableView(self.view())) as rows:
             yield rows
 
@@ -262,7 +265,10 @@ class ApplicationState(ReadableState):
         changes[STATE] = progress.pack()
 
     def write(self, changes: dict[bytes, bytes | None], progress: Progress) -> None:
-        """Write changed rows to the engine; `add_progress` must have been called on them."""
+        """Write changed rows to the engine, and update the cached rows.
+
+        The caller must first pass `changes` to `add_progress`, which adds the row `STATE`.
+        """
         if (rehearsal := self.rehearsal) is not None:
             rehearsal.note(self.progress.index, progress.index, changes)
         try:

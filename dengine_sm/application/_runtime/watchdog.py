@@ -146,7 +146,7 @@ class TimerNote:
             os.pwrite(self._fd, _NOTE.pack(number, attempts if number else 0, self._code), 0)
 
     def forget(self) -> None:
-        """Forget the attempts at a timer that is parked."""
+        """Reset the count of attempts, after the timer that hung has been quarantined."""
         self._unfinished = self._attempts = 0
         self.write(0)
 

@@ -67,11 +67,17 @@ class Attempts:
 
     @property
     def is_log_late(self) -> bool:
-        """Whether a slow log lost the write lease, since the evaluation was too short to do so."""
+        """Whether the write lease was lost because the log was slow, and not the evaluation.
+
+        That is assumed if the evaluation took less than half of the longest gap between renewals.
+        """
         return self.took_s < min(self._silent_s / 2, LONGEST_S)
 
     def note_renewal(self) -> None:
-        """Note that this node has renewed the write lease, or was free to do so."""
+        """Note a renewal of the write lease, to measure the longest gap between renewals.
+
+        A node without the lease calls this too, whenever it would have had time to renew.
+        """
         earlier_s, self._heard_s = self._heard_s, time.monotonic()
         self._silent_s = max(self._silent_s, self._heard_s - earlier_s)
 
@@ -124,13 +130,14 @@ class WriteLease:
         return self._progress().turns[:1] not in ((), (self._node,))
 
     async def acquire(self, is_wanted: bool, reserved_s: float = 0.0) -> bool:
-        """Wait until this node may write; return whether it holds the write lease.
+        """Wait until no other node holds the write lease; return whether this node holds it.
 
-        It may also write without the lease, if no other node holds it.
+        A node may write without the lease while the lease is free.
 
         Args:
-            is_wanted: take the lease even if no node has it.
-            reserved_s: for how long the others should wait if this node is silent.
+            is_wanted: whether to take the lease if it is free.
+            reserved_s: if not 0, take the lease, and ask the other nodes to wait this long for each
+                renewal before they end the lease.
         """
         while True:
             progress = self._progress()
@@ -196,10 +203,11 @@ class WriteLease:
             await self._append(effects.end_entry(progress.turn))
 
     async def pass_on(self, base: bytes) -> bool:
-        """Leave the due timers to another node; return whether any effect committed in time.
+        """Release the write lease and wait briefly, so that another node can run the due timers.
 
-        Postponing the timers instead would starve them, because a busy node always reaches them
-        first.
+        It returns whether an effect was committed meanwhile; `base` is the id of the last effect
+        before the wait. If this node postponed the timers instead, they might never run, because a
+        busy node would be the first to reach them each time.
         """
         await self.release()
         with suppress(TimeoutError):
