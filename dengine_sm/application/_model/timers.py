@@ -55,7 +55,11 @@ MILLISECOND = timedelta(milliseconds=1)
 
 
 def next_deadline(row: bytes | None, time_ms: int, elapsed_ms: int) -> int | None:
-    """Return the elapsed time before which no timer is due, given the row `NEXT_DUE`."""
+    """Return the elapsed time until which no timer is due; None if there is no timer.
+
+    `row` is the row `NEXT_DUE`, which has a lower bound of the due times on each clock. `time_ms`
+    and `elapsed_ms` are one moment on both clocks, and serve to convert between them.
+    """
     if row is None:
         return None
     bounds = zip(decode_prefix(row), (0, elapsed_ms - time_ms), strict=True)
@@ -158,11 +162,12 @@ def why_not_runnable(machine: MachineClass, signature: list[Any]) -> str:
 
 
 class Backlog:
-    """The due timers that have to run before one call; the set is finite, so the call will run.
+    """The due timers that have to run before a waiting call may run.
 
-    It has the timers that existed at its creation, and the timers that these schedule for now or
-    for the past, up to `_GENERATIONS` generations. A timer that is due later than the timer that
-    scheduled it but still in the past, as in catching up, counts as the same generation.
+    These are the timers that existed when the backlog was made, and the timers that they schedule
+    for now or for the past. Timers could schedule each other for ever, so such a chain is cut off
+    after `_GENERATIONS` links. A link does not count if the chain is catching up, which means that
+    the new timer is due later than its predecessor, but still in the past.
     """
 
     def __init__(self, timers: Timers) -> None:
@@ -261,7 +266,7 @@ class Timers(StateDict[int, Scheduled]):
                 del self[number]
 
     def periodic(self) -> set[int]:
-        """Return the numbers of the periodic timers, which only an edit of their schedule ends."""
+        """Return the numbers of the timers that run periodic commands."""
         return {one[0] for one in layout.read(self._rows, SCHEDULES, {}).values()}
 
     @staticmethod
@@ -301,7 +306,11 @@ class Timers(StateDict[int, Scheduled]):
         return next((number for _, number in self._heads(time_ms, elapsed_ms)), None)
 
     def _heads(self, time_ms: int, elapsed_ms: int) -> Iterator[tuple[int, int]]:
-        """Yield the first due timer of each clock: its due time relative to now, and its number."""
+        """Yield the most overdue timer on elapsed time, and then that on the wall clock.
+
+        Each item is the due time minus the present time, in ms, and the timer's number. A clock
+        without a due timer yields nothing.
+        """
         bounds = layout.read(self._rows, NEXT_DUE, _NOTHING_DUE)
         for kind, now in enumerate((elapsed_ms + _ZERO, time_ms + _ZERO)):
             if bounds[kind][0] <= now:
@@ -341,7 +350,11 @@ class Timers(StateDict[int, Scheduled]):
         self[number] = self[number]
 
     def retry(self, number: int) -> None:
-        """Make a crashed timer pending again, and due before all others on elapsed time."""
+        """Make a crashed timer pending again, and due at once.
+
+        Its due time becomes 0 on the clock of elapsed time, so no timer on that clock is due
+        earlier.
+        """
         call = self.crashed.for_retry(number)
         if (identity := decode_prefix(call)[3]) not in self.signatures:
             self.signatures[identity] = self.crashed.signature(identity)
@@ -352,11 +365,12 @@ class Timers(StateDict[int, Scheduled]):
         return self.first_due(-_ZERO, 0)
 
     def review(self, machine: MachineClass, *, is_older: bool = False) -> list[str]:
-        """Resume parked timers whose command was edited; refuse a class that cannot run a timer.
+        """Check the stored timers against the class `machine`, when a node starts.
 
-        Code that has run on this data before is not refused, since newer code has scheduled the
-        timers that it cannot run. Code that lacks a periodic command is not refused either, since
-        that command's timer ends with its schedule.
+        It resumes each quarantined timer whose command was edited. If the class cannot run a
+        pending timer, it raises `SchemaError`, with two exceptions. Code that has run on this data
+        before, or `is_older`, is accepted, because newer code has scheduled that timer. Periodic
+        timers are ignored, because they end when their schedule is removed.
 
         Returns:
             The reasons why some timers have to wait for other code.
@@ -393,7 +407,10 @@ class Timers(StateDict[int, Scheduled]):
         }
 
     def _has_run(self, machine: MachineClass) -> bool:
-        """Tell whether a class with the same commands has started before; record this start."""
+        """Tell whether code with the same command signatures has started on this data before.
+
+        It also records this code's signatures in the state, for later starts.
+        """
         digest = sha256(b"".join(signature_ids(machine))).digest()[:8]
         earlier = layout.read(self._rows, EARLIER_COMMANDS, [])
         if digest not in earlier:

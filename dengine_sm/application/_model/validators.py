@@ -26,10 +26,13 @@ _WRONG_KIND = TypeError, AttributeError
 
 
 def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> None:
-    """Handle a validator's error on an argument: raise if it refuses the call, or else warn.
+    """Decide what an error from validating an argument means: refuse the call, or only warn.
 
-    For a caller in the node's own process, earlier releases ran the call despite any error that is
-    not in `_REFUSALS`.
+    An error in `_REFUSALS` says that the value is invalid, and is raised. Another error may only
+    mean that a validator cannot handle its own output. It is a warning if that is plausible, or if
+    the caller is in the node's process (`was_sent` is False), since earlier releases ran such
+    calls. An attrs class without a post-init method only checks values, so its errors always refuse
+    the call.
     """
     if isinstance(error, _REFUSALS) or isinstance(error.__cause__, _REFUSALS):
         raise error

@@ -21,7 +21,9 @@ _ELAPSED = 3
 def last_times(row: bytes | None, log_ms: int, elapsed_ms: int) -> tuple[int, int]:
     """Return the wall-clock and elapsed time that the last commands have seen.
 
-    These are the log's times, unless the row `CLOCK` shows that the wall clock is behind the log.
+    `log_ms` and `elapsed_ms` are the times of the last log entry, and are normally the result.
+    After the wall clock was set back, commands see an earlier time than the log has. The result
+    then comes from `row`, the row `CLOCK`.
     """
     if row is not None and (stored := decode_prefix(row))[0] == log_ms:
         return stored[1], stored[2]
@@ -42,9 +44,10 @@ def now_ms(rows: Overlay, log_ms: int, wall_ms: int) -> int:
 
 
 def record(rows: Overlay, log_ms: int, time_ms: int, elapsed_ms: int) -> int:
-    """Store the times of an evaluation whose wall clock is behind the log's time.
+    """Store an evaluation's times in the row `CLOCK`, while the wall clock is behind the log.
 
-    It returns by how many ms the time has gone back since the last evaluation, or 0.
+    The log's own time, `log_ms`, never goes back, so it cannot record them. The result is by how
+    many ms `time_ms` is before the time of the last evaluation, or 0.
     """
     last_ms, _ = last_times(rows.get(CLOCK), log_ms, 0)
     back_ms = max(0, last_ms - time_ms)
@@ -53,9 +56,10 @@ def record(rows: Overlay, log_ms: int, time_ms: int, elapsed_ms: int) -> int:
 
 
 def last_jump(rows: Overlay) -> tuple[int, int]:
-    """Return how far the clock was set back, and at most how long ago, in ms.
+    """Return how far the wall clock was set back, and the time since the last log entry, in ms.
 
-    Call it only after `record`, which stores the jump.
+    The jump happened at some point since that entry. The caller must first call `record`, which
+    stores the jump.
     """
     _, _, elapsed_ms, back_ms = layout.read(rows, CLOCK)
     idle_ms = elapsed_ms - layout.read(rows, STATE)[_ELAPSED]

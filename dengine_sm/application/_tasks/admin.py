@@ -63,8 +63,8 @@ def _next_attempt(scope: Scope, key: Any) -> Json:
 def _timers_page(scope: Scope, after: str) -> tuple[list[Json], str | None]:
     """Return a page of timers, and the cursor of the next page.
 
-    First come the failed timers that release 0.4.0 has deleted, then the crashed timers, and then
-    all other timers.
+    The crashed timers come before the pending timers. The first page begins with failures that
+    release 0.4.0 has recorded, whose timers no longer exist because that release deleted them.
     """
     timers, failures = scope.timers, failed_timers.failures_in(scope.rows)
     shown = [
@@ -173,9 +173,10 @@ def pending_in(rows: Rows) -> dict[str, list[Json]]:
 
 
 def cancelling(rows: Rows, ids: Sequence[str]) -> EntryBlock:
-    """Return a log entry that cancels some timers, to be applied next to the given rows.
+    """Return a log entry that cancels the timers `ids` in the state `rows`.
 
-    It raises ValueError if a timer cannot be cancelled.
+    The entry has the log index after the last entry that `rows` has applied. The function raises
+    ValueError if a timer cannot be cancelled.
     """
     overlay, progress = Overlay(rows), Progress.unpack(rows.get(STATE))
     if problems := _change_timers(overlay, "cancel", [*ids], {}):

@@ -66,9 +66,10 @@ class TaskNote:
         self._encoded = {key: encode([key, *one]) for key, one in self.deaths.items()}
 
     def listed(self, running: Mapping[Any, int]) -> list[list[Any]]:
-        """Return `[key, deaths, code]` for each task, with one more death for each running task.
+        """Return the list to store, with `[task key, process deaths, code digest]` per task.
 
-        `running` has the code digest of each task that counts as running, by its key.
+        `running` has the code digest of each running task, by its key. These tasks are charged one
+        more death in advance, because a process that dies cannot record that afterwards.
         """
         counted = {k: (self.deaths.get(k, (0, 0))[0] + 1, code) for k, code in running.items()}
         return [[k if type(k) is int else [*k], *one] for k, one in (self.deaths | counted).items()]

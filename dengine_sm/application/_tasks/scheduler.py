@@ -40,9 +40,10 @@ _READ_AHEAD = 256
 _POLL_S = 0.5
 _FINISH_S = 2.0
 _DRAIN_S, _ABSTAIN_S, _HAND_OVER_S = 2.0, 3 * _POLL_S, 20.0
-"""The timings of handing the task lease to a node that may have the code for waiting tasks. The
-holder lets its attempts end for up to `_DRAIN_S`, does not take the lease for `_ABSTAIN_S`, and
-tries again after `_HAND_OVER_S`.
+"""The timings with which the holder of the task lease offers it to other nodes, if it lacks the
+code for some tasks. For up to `_DRAIN_S`, it starts no task and waits for the running ones. It then
+gives up the lease, and leaves it to the others for `_ABSTAIN_S`. If the tasks still wait, it
+repeats this after `_HAND_OVER_S`.
 """
 _OVERDUE_MS = LEASE_MS * 2 // 5
 """If less than this is left of another node's task lease, its renewal is overdue: a holder that
@@ -82,14 +83,17 @@ class TaskRunner:
         note = None if context.node else context.directory / "TASKS"
         self._attempts = Attempts(context.machine().state.newest, self._wake.set, note)
         self._waiting: dict[Any, str] = {}
-        """The names of the tasks that wait for other code, by their keys."""
+        """The names of the tasks that this program cannot run, by task key. They wait for a node or
+        a deploy that has their code.
+        """
         self._signatures: bytes | None = None
         self._warned: set[str] = set()
         self._defined = defined_tasks()
         self._next_new = 0
         self._retries: list[tuple[Any, list[Any]]] = []
-        """The quarantined task, if any, whose retry begins after the next report has committed its
-        back-off.
+        """The quarantined task that is about to be retried, as a list of at most one key and row.
+        The retry may kill the process, so it begins only after the time of the next retry is
+        committed.
         """
         self._traces: dict[Any, tracing.Carrier] = {}
         """The trace contexts of the tasks that are about to begin, by their keys."""
@@ -104,22 +108,28 @@ class TaskRunner:
         have killed the previous holder.
         """
         self._announced: dict[Any, int] = {}
-        """The code digest of each task that the log counts as running, or will count after the next
-        report, by task key.
+        """The tasks that this node records in the log as running, so that the next holder of the
+        task lease can tell which tasks may have killed this process. It maps each task's key to the
+        digest of its code, and includes the tasks that the next commit will record.
         """
         self._gives_up = False
         self._hand_over_s, self._abstain_s = math.inf, 0.0
-        """The monotonic times from which this node tries to hand the task lease over, and until
-        which it does not take the lease.
+        """Two monotonic times for passing the task lease to a node with other code. From
+        `_hand_over_s` on, this node tries to give up the lease. Until `_abstain_s`, it does not
+        take the lease back.
         """
         self._log = offered(context, _SupportsProbe)
         self._may_take_over = False
         self._replaces_ms = -1
-        """The end time of the task lease that the next report replaces; -1 if it takes no lease."""
+        """The end time of the stored task lease that this node is about to take over; otherwise -1.
+        The request for the lease names this time, so that a delayed request cannot replace a later
+        lease.
+        """
         self._attended_s = time.monotonic()
         self._grace_s = 0.0
-        """The monotonic time until which this node leaves the task lease to its holder, because the
-        log was out of reach.
+        """The monotonic time before which this node does not take over another node's expired task
+        lease. It is set when the log is unreachable, to give the holder time to reconnect and
+        renew.
         """
 
     async def run(self) -> None:
@@ -223,10 +233,10 @@ class TaskRunner:
             self._may_take_over = has_recovered and time.monotonic() >= self._grace_s
 
     async def _watch_service(self) -> None:
-        """On a node that is not the service, notice when no node runs the due tasks.
+        """Set `has_neglected_tasks` if tasks have been due for a while, and no node runs them.
 
-        That happens with `run_tasks = false`. This node may then become the service; see
-        `Role.claim`.
+        Only a node that is not the service watches for this. It happens if the service has
+        `run_tasks = false`. This node may then become the service; see `Role.claim`.
         """
         state: ApplicationState = self._context.machine().state
         is_waiting = not state.runs_jobs and state.has_tasks() and bool(self._context.node)
@@ -248,10 +258,11 @@ class TaskRunner:
         return max(self._context.stamp()[1], state.progress.elapsed_ms)
 
     def _start_due(self) -> bool:
-        """Start the due tasks that this node may run; return whether it has to commit a report.
+        """Start the due tasks that this node may run; return whether a report is needed.
 
-        A report takes, renews or gives up the task lease, or records the tasks that are about to
-        run.
+        A report is the request that `_report` commits to the log. It is needed to take, renew or
+        give up the task lease, and to record tasks before they begin, in case they kill the
+        process.
         """
         state: ApplicationState = self._context.machine().state
         state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
@@ -314,7 +325,11 @@ class TaskRunner:
         return [] if self._attempts.keys else suspects[:1], True
 
     def _prepare_lease(self, tasks: Tasks, due: _Due) -> None:
-        """Prepare the report that takes the task lease, from the last holder's counts of deaths."""
+        """Prepare the request with which this node takes the task lease.
+
+        The previous holder may have been killed by a task. So this loads the stored counts of
+        process deaths per task, and chooses the due tasks to record as running before they begin.
+        """
         # Otherwise the stored counts include this process's own running attempts.
         if not (self._has_lease or self._attempts.keys):
             self._announced.clear()
@@ -326,9 +341,11 @@ class TaskRunner:
         return key in self._inherited or self._attempts.has_died_in(key)
 
     def _announce(self, due: _Due) -> None:
-        """Choose the next tasks that the log must count as running before they begin.
+        """Choose the tasks to record in the log as running, before they begin.
 
-        It chooses no more tasks than there are free threads.
+        If one of them kills the process, the next holder of the task lease can then count that.
+        Only tasks that may have killed a process before are chosen, and at most one per free
+        thread.
         """
         attempts = self._attempts
         next_ones = islice(

@@ -105,8 +105,11 @@ class Attempts:
         self.keys: set[Any] = set()
         """The keys of the tasks that were given to `add`, until their outcomes are committed."""
         self.outcomes: dict[Any, tuple[str | None, int, int]] = {}
-        """The error or None, the verdict and the pause of each attempt that has ended and is not
-        committed yet, by task key.
+        """The outcome of each attempt that has ended and is not committed yet, by task key.
+
+        An outcome has three items. The first is the error's text, or None after a success. The
+        second is 0, or `DEFERRED`, `FAILED` or `PARKED` plus a code digest if the usual retry does
+        not apply. The third is the pause before the next attempt, in ms.
         """
         self._failures = FailureLog()
         self.metrics = call_metrics.CallMetrics()
@@ -136,9 +139,10 @@ class Attempts:
             self._note.load(noted)
 
     def note(self, running: dict[Any, int]) -> list[list[Any]]:
-        """Return the counts of process deaths per task, to be committed.
+        """Return how often a process has died during each task, as a list to commit to the log.
 
-        `running` has the code digest of each task that counts as running, by its key.
+        `running` has the code digest of each running task, by its key. Those that have not ended
+        are charged one more death in advance, in case they kill this process.
         """
         with self._lock:
             ended = self.outcomes.keys() | self.missing.keys()
@@ -253,8 +257,9 @@ class Attempts:
     def _next_job(self) -> _Job | None:
         """Return the next task for this thread, and wait for one if necessary.
 
-        Before a wait, the note is flushed. Without a wait, one later write records both the end of
-        the last task and the start of the next.
+        Before it waits, it writes the file that names the running tasks, so that the file no longer
+        names this thread's last task. If a task is ready, the write at that task's start does this
+        too.
         """
         try:
             return self._waiting.get_nowait()
@@ -354,7 +359,8 @@ class Attempts:
     def _judge_drops(self, running: _Running, error: BaseException | None) -> BaseException | None:
         """Log the calls that an attempt made and never awaited; return the attempt's final error.
 
-        In strict mode, a command that was never awaited makes the task fail for good instead.
+        In strict mode, a command that the task forgot to await is not logged. The result is then a
+        `PermanentError`, so that the task is not retried.
         """
         for call in dict.fromkeys(running.calls.end()):
             if self._is_strict and call.is_command and _may_have_forgotten(error):
