@@ -160,7 +160,7 @@ def _print_event(event: dict[str, Any]) -> None:
     context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
 )
 def check() -> None:
-    """Fail with the replacement of this command."""
+    """Report that `cluster check` was removed, and that `status` replaces it."""
     raise click.UsageError(
         "'cluster check' was removed; use 'dengine-sm status', which shows the stream's leader, "
         "replicas and nodes. Each node checks the servers and the stream when it starts"

@@ -49,10 +49,11 @@ def read_range(
     Args:
         source: the target. If it is an `Ask`, a running node sends the history that cannot be read
             from files.
-        since: see `range_of`.
-        until: see `range_of`.
+        since: the first moment; None for the same as `until`.
+        until: the last moment; None for the present.
         branch: the branch of a continuous backup; None for the current branch.
-        is_copied: see `InDirectory`.
+        is_copied: for a directory, whether to read every entry that its next node would apply, and
+            not only the entries that queries may already see.
     """
     target = source.target if isinstance(source, Ask) else source
     with ExitStack() as stack:
@@ -110,4 +111,6 @@ async def _receive(
 
 
 past_options = node_options(Use.READ, "--from", may_override=True)
-"""Adds `node_options` to a command that reads the history."""
+"""The decorator that adds `--target`, `--timeout` and the TLS options to a CLI command that reads
+the history.
+"""

@@ -385,7 +385,7 @@ def _is_served(target: Target) -> bool:
 
 
 async def _of_application(client: Client) -> Client | None:
-    """Return the client if its node runs an application."""
+    """Return `client` if its node runs a `Machine`, and otherwise None."""
     return client if (await client.status())["machine"] else None
 
 

@@ -38,7 +38,8 @@ _TARGETS = {
 class Ask:
     """Lets a CLI command call the node of its `--target`, and waits for the answer.
 
-    If no node runs there, a temporary node or an excerpt of the state answers instead.
+    If no node runs there, the answer comes from a temporary node, or is computed directly from a
+    few rows of the stored state.
     """
 
     target: Target
@@ -59,8 +60,9 @@ class Ask:
     ) -> T:
         """Run `call` with a client of the target's node, and return its result.
 
-        If no node runs, `question` may compute the same result from an excerpt of a `Machine`'s
-        state, so that no temporary node has to start.
+        `question` is an optional shortcut for the case that no node runs. It computes the same
+        result from a few rows of a `Machine`'s stored state, so that no temporary node has to
+        start.
         """
         return run_async(self._reach_and_call(call, question))
 
@@ -95,7 +97,10 @@ class Ask:
 def temporary_node_option(
     *, runs_code: bool = False, needed_by: str = "Only a custom state machine needs it."
 ) -> Callable[[Function], Function]:
-    """Add `--machine`, for the temporary node of `node_options`."""
+    """Add `--machine`, which names the class to run if the command starts a temporary node.
+
+    The value reaches the command in the `Ask` that `node_options` passes to it.
+    """
 
     def keep(ctx: click.Context, _option: click.Parameter, machine: str | None) -> None:
         ctx.meta[_MACHINE_OPTION] = machine, runs_code

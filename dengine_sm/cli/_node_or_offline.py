@@ -73,7 +73,7 @@ class Reached:
     is_temporary: bool = False
     is_copy: bool = False
     answer: Any = None
-    """The answer to the command's `question`, if an excerpt of the state could give it.
+    """The answer to the CLI command, if it could be computed from a few rows of the stored state.
 
     In that case no node was started, and `address` is empty.
     """
@@ -105,7 +105,11 @@ async def node_for(
     timeout_s: float = 0.0,
     question: Question | None = None,
 ) -> AsyncIterator[Reached]:
-    """Yield the running node of a target, or else a temporary node or an excerpt's answer.
+    """Yield the address of a node that can answer a CLI command, or the answer itself.
+
+    A node that already runs on this computer is preferred. Without it, `question` is answered from
+    a few rows of the stored state if possible. Otherwise a temporary node runs until the block
+    ends.
 
     The target must not be the address of a server. The arguments are those of `Ask`.
     """
@@ -190,7 +194,10 @@ def _answer(
     chosen: Any,
     log: OnServers | None = None,
 ) -> Any:
-    """Answer from an excerpt of a `Machine`'s state, or return None if a node is needed."""
+    """Answer the request's `question` from a few rows of the state, without starting a node.
+
+    It returns None if a node is needed, as for any state machine that is no `Machine`.
+    """
     from dengine_sm.application import Machine
     from dengine_sm.application._hosted.admin import excerpts, inspection
 
@@ -230,9 +237,11 @@ def _machine_of(
 
 
 def _on_copy(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
-    """Answer from an excerpt of a directory or a backup, or return a temporary node on a copy.
+    """Answer a read request for a directory or a backup on which no node runs.
 
-    The data is read as by a restore, which takes no lock and changes nothing.
+    If a few rows of the state are enough, the result has the answer. Otherwise the data is restored
+    into a temporary directory, and the result is a temporary node for that copy. The original is
+    neither locked nor changed.
     """
     data, scratch, stored = request.data, request.scratch, ""
     if data.kind is Kind.DIRECTORY:

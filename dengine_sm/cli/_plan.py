@@ -86,7 +86,11 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
 
 
 def _plan_for(cls: Any, limits: Limits, ask: Ask, machine: str) -> Plan:
-    """Plan the deploy on an excerpt of the state, or on the whole state if it needs other rows."""
+    """Return what deploying `cls` on the target's data would do.
+
+    To save time, it first tries an excerpt that leaves out most rows. It loads the whole state only
+    if the plan needs a row that was left out.
+    """
     from dengine_sm.application._hosted.admin.excerpts import excerpt_of, unless_left_out
     from dengine_sm.application._hosted.admin.past_rows import rows_at
     from dengine_sm.application._internal import plan_of

@@ -55,7 +55,7 @@ class ResumeFile:
         return known.lines, known.sent, known.refused
 
     def write(self, lines: int, sent: int, refused: int, log_index: int) -> None:
-        """Replace the record atomically."""
+        """Replace the resume file atomically, with the given counts of lines and log index."""
         about = str(self.file.resolve()), self.target, *self._head(_HEAD_BYTES)
         progress = _Progress(*about, lines, sent, refused, log_index)
         aside = Path(f"{self.path}.tmp")
