@@ -69,32 +69,35 @@ class Order:
     values: SortValues = attrs.field(factory=dict)
     """The values that enum members sort as, according to the stored schema."""
     names: dict[type, str] | None = None
-    """The stored name of each enum in the types."""
+    """The name in the stored schema of each enum class that the sorted values may contain."""
     stored: Tuples | None = None
-    """Describes the named tuples in the stored sort keys; None if there are none."""
+    """The layout of the named tuples within the sorted values, as the stored schema has it; None if
+    the values contain no named tuple.
+    """
     own: Tuples | None = None
-    """Describes the named tuples as the class declares them, if their fields differ from the stored
-    ones; otherwise None.
+    """The layout of the named tuples within the sorted values, as this code declares it; None if it
+    equals the stored layout. Sort keys are converted from this layout to the stored one.
     """
     reads_values: bool = True
-    """Whether `keys_of` can make the stored sort keys from a decoded value. If not, `keys_in` has
-    to make them from the encoded data.
+    """Whether a row's sort keys can be made from its Python value, with `keys_of`. It is False if
+    this code lacks the index, or declares its named tuples differently; `keys_in` then makes the
+    sort keys from the row's CBOR data.
     """
     is_nullable: bool = attrs.field(default=False, eq=False)
     """Whether a sort key, or a part of one, may be None."""
     _plain: frozenset[type] = attrs.field(init=False, eq=False, repr=False)
-    """The classes of lookup values, among `int` and `str`, that need neither a conversion nor a
-    check.
+    """The classes, out of `int` and `str`, whose values a lookup can turn into a sort key directly.
+    This fast path skips the type check and the conversion to enum members.
     """
     _has_plain_tuples: bool = attrs.field(init=False, eq=False, repr=False)
-    """Whether the sort key of a tuple of integers and text can be made directly, because no part
-    has to become an enum member or a named tuple.
+    """Whether a tuple such as `(7, "a")` can be turned into a sort key directly, which is faster.
+    It cannot if an item has to become an enum member, or if a named tuple's fields have changed.
     """
     _plain_bounds: set[tuple[type, ...]] = attrs.field(
         init=False, eq=False, repr=False, factory=set
     )
-    """The item classes of each short tuple of integers and text that `bound` has accepted. Only the
-    classes decide whether such a tuple is a valid bound, so the check is not repeated.
+    """A cache of the tuple types, such as `(int, str)`, that have passed the type check in `bound`.
+    A later tuple with the same item classes skips that check.
     """
 
     @_plain.default
@@ -122,10 +125,11 @@ class Order:
     def between(
         self, shapes: Sequence[Shape], values: SortValues, names: Mapping[type, str]
     ) -> Order:
-        """Return a copy of this order that makes the stored sort keys from the class's values.
+        """Return a copy of this order whose sort keys follow the stored schema.
 
-        `shapes` has the stored shape, and then the shape of the class. `values` says what enum
-        members sort as, and `names` has the stored name of each enum.
+        This code's types may differ from the stored ones, as when a named tuple has gained a field.
+        `shapes` describes the stored type, and then this code's type. `values` has the value by
+        which each enum member sorts, and `names` has the stored name of each enum.
         """
         tuples = [Tuples.at(shape, paths_in(self.name), values) for shape in shapes]
         classes = enums.classes_in(chain(*self.types))
@@ -146,7 +150,7 @@ class Order:
         return self._keys(parts)
 
     def keys_in(self, shape: Shape, data: Any) -> Keys:
-        """Return a row's sort keys as `keys_of` does, but from its data, without its class."""
+        """Return a row's sort keys in this index, given its CBOR data and not its Python value."""
         return self._keys([sortable_at(shape, data, path) for path in paths_in(self.name)])
 
     def _keys(self, parts: list[Any]) -> Keys:
@@ -181,7 +185,7 @@ class Order:
         raise TypeError(f"expected {self._expected()}, observed {value!r:.80}")
 
     def key(self, given: Any) -> bytes:
-        """Return the sort key of a table's key, without checking that its kind fits the table."""
+        """Return the sort key of a table's key; unlike `bound`, this does not check its type."""
         if type(given) in self._plain:
             return sort_key(given)
         if self._has_plain_tuples and type(given) is tuple and _PLAIN.issuperset(map(type, given)):
@@ -231,9 +235,10 @@ class Order:
         return len(key) <= len(self.types) and all(map(_can_hold, self.types, key))  # type: ignore[arg-type]  # a tuple's
 
     def split(self, keys: bytes) -> bytes:
-        """Return what follows the first sort key in a page's cursor.
+        """Check the sort key at the start of a pagination cursor; return the bytes after it.
 
-        Raise ValueError if that sort key is of a kind that no row can have in this order.
+        Raise ValueError if the sort key's type does not fit this order, as when a client passes a
+        cursor of another index.
         """
         key, end = parse(keys)
         is_tuple = not self.is_compound or isinstance(key, list)
@@ -247,9 +252,10 @@ class Order:
         return joined(self.stored.refit(parse(key)[0], self.own))
 
     def renewed(self, keys: bytes) -> tuple[bytes, bytes]:
-        """Return the first sort key of a page's cursor in its present form, and the other bytes.
+        """Split a pagination cursor into its first sort key, updated, and the remaining bytes.
 
-        The named tuples in that sort key may have gained fields since the cursor was made.
+        A deploy may have added fields to a named tuple since the cursor was made. The sort key then
+        gets these fields too, so that the cursor stays valid.
         """
         with suppress(ValueError, RecursionError):  # a client has made the cursor up
             key, end = parse(keys)
@@ -269,10 +275,11 @@ class Unenforced:
     is_strict: bool
 
     def note(self, rows: Overlay, column: Column, old: bytes | None, new: bytes) -> None:
-        """Set `rows.unenforced_index` if a row gets a new value in one of these unique indexes.
+        """Flag a write that puts a new value into a unique index that is not deployed yet.
 
-        The node then tries to deploy the index first, and warns if it cannot. A strict machine also
-        raises `NotInForceError` here.
+        Such an index cannot refuse a duplicate. The flag is `rows.unenforced_index`; it makes the
+        node try to deploy the index first, and warn if it cannot. A strict machine also raises
+        `NotInForceError` here.
         """
         for order in () if rows.is_replaying else self.orders:
             if old and _values_in(order, column, old) == _values_in(order, column, new):

@@ -10,8 +10,8 @@ from dengine_sm.application._types.base import NewerDataError
 WRONG_VALUE = (TypeError, ValueError)
 _MASK = "<secret>"
 _SHOWN = re.compile(r"(?s)(?<=, observed ).*|^.*(?= takes \d+ bytes)|^(?!.*, observed ).*")
-"""Matches the part of an error message that may show a secret value. That is the value's usual
-place, or the whole message if it has no such place.
+"""Matches the part of an error message that has to be masked if the value is secret. That part is
+the text after ", observed ", or the text before " takes N bytes", or else the whole message.
 """
 
 

@@ -215,24 +215,29 @@ class Column:
         self.codec = codec
         self.stamp = stamp
         self.earlier: dict[int, Callable[[Any], Any]] = {}
-        """For each earlier stamp that rows may still have, the function that decodes such a row's
-        data and converts the value to the present type.
+        """The decoders of rows that still hold an earlier type of the field; each also converts the
+        value to the present type. The key is the row's first byte, its stamp, which identifies the
+        type.
         """
         self.stored: Shape = ScalarShape("", "")
         """The shape that the stored schema has for the values."""
         self.marked: Shape | None = None
-        """The values' shape with the stored fields that the classes lack marked as unknown; None if
-        there are no such fields.
+        """A description of the values' type that flags the record fields which are stored, but
+        which this code's classes do not declare. It serves to keep their data. It is None without
+        such fields.
         """
         self.is_behind = False
-        """Whether newer code has extended the stored types. If not, any stored fields that the
-        classes lack are about to be dropped.
+        """Whether this code, or the caller of the command, is older than the stored types. If it is
+        False, a stored field that this code lacks is one that its deploy will drop.
         """
         self.contents: Contents | None = None
-        """The functions that notice a change in place without encoding; see `Type.contents`."""
+        """The functions that detect whether a value was mutated, without the cost of encoding it
+        again; see `Type.contents`.
+        """
         self.contents_cache: Cache | None = None
-        """Caches the objects within the mutable values that queries have read, so that a query can
-        rebuild a value without decoding. It is None if the values cannot be rebuilt.
+        """A cache of the parts of mutable values, such as the fields of a record. Each query needs
+        its own copy of such a value, and building it from cached parts is faster than decoding the
+        row. It is None if the values cannot be built in this way.
         """
         self.type: Type | None = None
         """The type of the values; None for the node's own containers."""
@@ -265,7 +270,10 @@ class Column:
         return decode_prefix(row[1:]) if is_converted else self.codec.encode(self.unpack(row))
 
     def replacing(self, row: bytes, old: bytes | None) -> bytes:
-        """Return a row from `pack`, with the fields that the class lacks taken from row `old`."""
+        """Return the new `row`, plus the record fields in row `old` that this code does not know.
+
+        Older code thus keeps the data that newer code has stored in a value that it overwrites.
+        """
         if self.marked is None:
             return row
         if old and old[0] != self.stamp and not self.is_behind:
@@ -274,7 +282,10 @@ class Column:
         return self._head + encode(data)
 
     def replacing_items(self, rows: Sequence[bytes], old: Sequence[bytes]) -> list[bytes]:
-        """Return rows for list items, with the fields that the class lacks taken from `old`."""
+        """Return a list's new `rows`, plus the record fields in `old` that this code lacks.
+
+        `old` has the rows that are replaced. Older code thus keeps what newer code has stored.
+        """
         assert self.marked is not None
         new, before = [*map(self.data_in, rows)], [*map(self.data_in, old)]
         items = kept_items(self.marked, new, before, is_ordered=True)

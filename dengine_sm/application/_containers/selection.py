@@ -37,8 +37,8 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 Walk: TypeAlias = Callable[[bool], Reader]
-"""A function that returns a reader of the table as it is now. Its argument says whether the reader
-has to pin the rows, because the table may change while it is read.
+"""A function that returns a reader of the table as it is now. Pass True if the table may change
+during the reading; the reader then keeps a view of the present rows.
 """
 Renew: TypeAlias = Callable[[bytes], bytes]
 """A function that converts the index entry in a page's cursor to its present form. It raises
@@ -92,14 +92,18 @@ class Selection(Rows, Generic[K, V]):
 
     _form = ITEMS
     _undecided: tuple[bytes, ...] = ()
-    """The prefixes of the entries that are in the range only because None sorts first. They are
-    called undecided, because SQL would compare their NULL with a bound, and get UNKNOWN.
+    """The prefixes of the index entries that are in the range only because None sorts first, such
+    as a row whose price is None in `range(stop=10)`. Reading such a row gives a warning. SQL would
+    leave it out, because its comparison with the bound is undecided (UNKNOWN).
     """
     _order = Order()
-    """The order of the selection, which names the index in the warning about None in a range."""
+    """The index or key order that the selection follows. It supplies the index's name for the
+    warning that a range includes a row with None.
+    """
     _waiting: list[Any] | None = None
-    """The entries and the reader of the latest loop over the selection. The loop empties this list
-    when it reads its first row.
+    """The index entries and the reader that the latest `iter(selection)` will use. `len` counts
+    these entries, so that `list(selection)` walks the index only once. The iterator empties this
+    list when it reads its first row.
     """
 
     def __init__(
@@ -123,10 +127,10 @@ class Selection(Rows, Generic[K, V]):
         return chain(self._checked(entries, reverse), entries) if self._undecided else entries
 
     def _checked(self, entries: Iterator[bytes], reverse: bool) -> Iterator[bytes]:
-        """Yield entries, and warn at the first that is in the range only because of a None.
+        """Yield index entries; warn if one is in the range only because None sorts first.
 
-        Stop after that entry, or when no such entry can follow; the caller reads the rest
-        unchecked.
+        The generator ends after the warning, or once no entry with None can follow. The caller then
+        takes the remaining entries straight from `entries`, which is faster.
         """
         undecided = self._undecided
         last = END if reverse else max(undecided)
@@ -174,9 +178,10 @@ class Selection(Rows, Generic[K, V]):
         return self.count()
 
     def _count_ahead(self, reader: Reader, waiting: list[Any]) -> int:
-        """Count the entries of a loop that has not begun, and keep them in a list for that loop.
+        """Count the index entries of an iterator that has not started, and save them for it.
 
-        `list` asks for the length between `iter` and the first row, and so both share one walk.
+        `list(selection)` calls `iter`, then `len`, and then reads the rows. Saving the entries in
+        `waiting[0]` avoids a second walk through the index.
         """
         try:
             waiting[0] = entries = [*waiting[0]]

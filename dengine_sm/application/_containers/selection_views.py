@@ -36,7 +36,10 @@ class Rows:
     _form: ClassVar[Form]
 
     def _source(self, *, pins: bool = False) -> tuple[Any, Reader]:
-        """Return the selection and its reader; `pins` says that the table may change meanwhile."""
+        """Return the underlying selection, and a reader of its table.
+
+        Pass `pins=True` if the table may change while the reader is in use.
+        """
         raise NotImplementedError
 
     def _from(self, offset: int, *, is_backwards: bool = False) -> Iterator[Any]:
@@ -94,7 +97,11 @@ class Rows:
 
 
 class _Use(Enum):
-    """How a view of a selection was used first, which decides where a loop over it begins."""
+    """How a view such as `selection.keys()` has been used so far.
+
+    This decides whether the next loop over the view starts at the first row, as over a list, or
+    continues where the last loop stopped, as over an iterator.
+    """
 
     NOT_YET = auto()
     LOOP = auto()
@@ -108,9 +115,10 @@ _NOT_YET, _LOOP, _COLLECTION, _ITERATOR = _Use
 class _View(Rows, Generic[T]):
     """The rows that were selected when the view was made, without those deleted since.
 
-    Programs written for earlier releases take batches from a view until a batch is empty, which
-    looks like several whole loops. So a second loop starts at the first row only in a strict
-    machine, which those programs do not have, or once `list` or `sorted` has asked for the length.
+    By default, a second loop over a view continues where the first one stopped. Programs for
+    earlier releases rely on that: they call `islice(view, 100)` until it yields nothing. Each loop
+    starts at the first row only in a strict machine, or after `list` or `sorted` has asked for the
+    view's length.
     """
 
     __slots__ = ("_is_of_call", "_loop", "_reader", "_selection", "_use", "_waiting")
@@ -122,7 +130,9 @@ class _View(Rows, Generic[T]):
         self._loop: Any = None
         """The generator of the latest loop over this view."""
         self._waiting: list[Any] | None = None
-        """A list with the entries of the latest loop, which that loop empties when it begins."""
+        """The index entries that the latest `iter(view)` will read, wrapped in a list so that `len`
+        can count them first. The iterator empties the list when it reads its first row.
+        """
 
     def _source(self, *, pins: bool = False) -> tuple[Any, Reader]:
         if self._has_outlived_call():  # for example, as a field of a rejection
@@ -202,7 +212,8 @@ class _Iterator(_View[T]):
     def _rest(self) -> Selected:
         """Return a list of the rows that are left, without using up the view.
 
-        That is all rows, also after a whole loop, unless the view has been used as an iterator.
+        If the view has been used as an iterator, as with `next`, these are the rows not yet taken.
+        Otherwise they are all rows, even if a loop has gone through them.
         """
         if self._use is not _ITERATOR:
             return self._copy()

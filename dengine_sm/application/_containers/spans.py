@@ -28,7 +28,10 @@ def clipped(spans: Spans, start: bytes, stop: bytes) -> Spans:
 
 
 def span_of(prefix: bytes) -> tuple[bytes, bytes]:
-    """Return the interval of the entries that begin with `prefix`, which has to end with None."""
+    """Return the interval `[start, stop)` of the index entries that begin with `prefix`.
+
+    The last part of the prefix has to be the sort key of None.
+    """
     return prefix, prefix[:-1] + _AFTER_NONE
 
 
@@ -44,9 +47,9 @@ def undecided_in(low: bytes, high: bytes, is_compound: bool) -> tuple[bytes, ...
 
 
 def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> Spans:
-    """Return the intervals of entries for which SQL finds a range's condition true.
+    """Return the intervals of index entries from `low` to `high`, treating None as SQL does.
 
-    With `include_none`, they also have the entries for which a NULL makes the condition unknown.
+    A row is left out if its None would be compared with a bound, unless `include_none` is set.
     """
     below, above = _undecided(low, high, is_compound, with_own=not include_none)
     if not (below or above):  # a range without bounds is about the first field
@@ -64,13 +67,16 @@ def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> 
 def _undecided(
     low: bytes, high: bytes, is_compound: bool, *, with_own: bool
 ) -> tuple[tuple[bytes, ...], ...]:
-    """Return, for each bound, the prefixes of the entries that have None where it has a value.
+    """Return two groups of prefixes: of the index entries whose None meets `low`, and `high`.
+
+    For the bound `(7, 20)`, such entries begin with `(None,` or with `(7, None`. SQL could not
+    decide whether they are in the range.
 
     Args:
         low: the sort key of the lower bound, or empty without one.
         high: the sort key of the upper bound, or `END` without one.
         is_compound: whether every entry is a tuple.
-        with_own: whether to include the parts in which the bound has None itself.
+        with_own: whether to include the positions at which the bound itself is None.
     """
     parts = [[*_parts(parse(one)[0], 0)] if one not in (b"", END) else [] for one in (low, high)]
     ends = [end for _, end in parts[0] + parts[1] if end]
@@ -88,9 +94,9 @@ def _undecided(
 
 
 def _parts(key: Parsed, at: int) -> Iterator[tuple[int, int]]:
-    """Yield the start and end offsets of a parsed sort key, and of its parts at any depth.
+    """Yield the byte offsets `(start, end)` of a sort key, and of each item nested in it.
 
-    For a tuple, 0 is yielded in place of the end.
+    `at` is the offset at which the key starts. For a tuple, the end is given as 0.
     """
     yield at, at + len(key) if isinstance(key, bytes) else 0
     if not isinstance(key, bytes):

@@ -346,7 +346,8 @@ class Table(MappingContainer[K, V]):
     def _reaches(self, sort: bytes) -> bool:
         """Tell whether the table has a key whose sort key is at least `sort`.
 
-        Deferred entries count, but are not written to the tree.
+        This includes the keys that the running command has added but not yet written to the tree of
+        keys. They stay unwritten.
         """
         rows = self._rows
         if (prefix := self._trees()[0].get("")) is None:
@@ -447,9 +448,10 @@ class Table(MappingContainer[K, V]):
         self._write(changes, added)
 
     def _write(self, changes: Changes, added: list[tuple[bytes, bytes]]) -> None:
-        """Atomically write `changes`, and add each entry in `added` to the tree with its prefix.
+        """Atomically write the rows `changes`, and insert entries into the table's sorted trees.
 
-        Within a command, the entries are deferred, so that each leaf is written only once.
+        Each item of `added` is the key prefix of a tree and its new entry. Within a command, the
+        insertions are collected and made later, so that each leaf page is written only once.
         """
         rows, deferred = self._rows, self._rows.deferred
         if not rows.has_savepoint or GROWS_AS_RELEASED.get():

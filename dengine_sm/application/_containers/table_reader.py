@@ -17,10 +17,12 @@ KEYS: Final = "keys"
 VALUES: Final = "values"
 ITEMS: Final = "items"
 PAGED: Final = "paged"
-"""The form in which each row is read as its entry in the tree, its key and its value."""
+"""Makes `Reader.read` yield `(index entry, key, value)` for each row. A page needs the index entry
+for its cursor.
+"""
 PACKED: Final = "packed"
-"""The form in which each row is read as its entry in the tree, the sort key of its key, and a list
-of its packed key and value.
+"""Makes `Reader.read` yield `(index entry, sort key, [key, value])` for each row, with the key and
+the value still encoded.
 """
 
 
@@ -28,9 +30,10 @@ class Reader:
     """The rows that a table had when the reader was made, without those that were deleted since.
 
     Args:
-        table: the table. Its values are read as they are at the time of reading.
+        table: the table to read. A row that has changed since shows its new value.
         name: the stored name of the index that gives the order, or empty for the order of the keys.
-        pins: whether to pin the rows; False if the caller is done before anything can change.
+        pins: whether to keep a view of the present rows. False is enough if the table cannot change
+            while the reader is in use.
     """
 
     __slots__ = ("_get", "_items", "_name", "_overwritten", "_table", "_tree")
@@ -52,9 +55,10 @@ class Reader:
         return not (is_unsaved or self._overwritten)
 
     def may_be_torn(self) -> bool:
-        """Tell whether the reader's pinned rows may be inconsistent, because its call has ended.
+        """Tell whether the reader may be inconsistent, because the call that made it has ended.
 
-        A rollback of that call may have removed rows to which the pinned rows refer.
+        The reader keeps the table's index as it was during that call. If the call was rolled back,
+        this index may refer to rows that no longer exist.
         """
         return bool(self._overwritten) and not self._table._rows.has_savepoint
 
@@ -63,7 +67,7 @@ class Reader:
         return self._table._key in self._overwritten
 
     def entries(self, spans: Spans, reverse: bool) -> Iterator[bytes]:
-        """Return an iterator of the entries in some spans."""
+        """Iterate over the index entries within `spans`, which are `[start, stop)` intervals."""
         if (tree := self._tree) is None:
             return iter(())
         if len(spans) == 1:
@@ -87,9 +91,10 @@ class Reader:
         return passed, None
 
     def read(self, waiting: list[Any], form: Form) -> Iterator[Any]:
-        """Yield the rows of the tree entries in `waiting[0]`, each in the given form.
+        """Yield the row of each index entry in `waiting[0]`; `form` selects its key, value or more.
 
-        The caller may replace `waiting[0]` until the first row is read, which empties `waiting`.
+        The entries are wrapped in a list so that `len` can count and replace them before the first
+        row is read. Reading the first row empties `waiting`.
         """
         entries: Iterable[bytes] = waiting[0]
         waiting.clear()

@@ -25,7 +25,7 @@ _Fields = dict[str, tuple[int, Iterator[Json]]]
 
 
 def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
-    """Yield the dump of the fields with a prefix, as the application's class reads them."""
+    """Yield the fields whose names begin with `prefix` as JSON lines, using the machine's class."""
     cls = scope.binding.cls
     if scope.binding.extended_places():  # this class would leave out what newer code has stored
         return without_code(scope.rows, cls.data_name, prefix)
@@ -46,7 +46,7 @@ def _items(scope: Scope, name: str) -> Iterator[Json]:
 
 
 def without_code(rows: Rows, machine: str | None, prefix: str = "") -> Iterator[bytes]:
-    """Yield the dump of the fields with a prefix, by the stored schema alone.
+    """Yield the fields whose names begin with `prefix` as JSON lines, using the stored schema.
 
     Without the application's class, the fields have their stored names.
     """
@@ -67,7 +67,7 @@ def _stored_items(field: StoredField) -> Iterator[Json]:
 def _lines(
     rows: Rows, machine: str | None, version: int | None, fields: _Fields
 ) -> Iterator[bytes]:
-    """Yield a line about the state, and then one for each item."""
+    """Yield a dump's JSON lines: a header with the version and sizes, then each field's items."""
     index = Progress.unpack(rows.get(STATE)).index
     sizes = {name: size for name, (size, _) in fields.items()}
     yield _line(machine=machine, version=version, last_applied=index, fields=sizes)

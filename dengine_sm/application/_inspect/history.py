@@ -339,7 +339,7 @@ class _Writers:
         return found
 
     def may_have_set(self, difference: Difference) -> bool:
-        """Tell whether a value was set by a command, and not only converted."""
+        """Tell whether a command may have written an item, rather than only a type conversion."""
         return any(one.kind == "call" for one in self._unknown) or any(
             self._by_row.get(key) for key in difference.rows
         )

@@ -22,8 +22,9 @@ RECENT_CALLS = 50
 _KEPT_BYTES = 2048
 """The size of the largest encoded argument that is kept whole for the status page."""
 _UNREAD_BYTES = 1 << 18
-"""How many bytes of effects' notes are kept undecoded. Notes are decoded only when they are shown
-or exceed this size, because most are outdated by then.
+"""The most bytes of commit metadata, which lists each commit's calls, that stay undecoded. Decoding
+waits until the status page asks or this size is exceeded, because by then most of the calls are too
+old to be shown.
 """
 
 _Recent: TypeAlias = tuple[int, int, list[Any]]
@@ -40,13 +41,13 @@ class RecentCalls:
     def __init__(self, newest: MachineClass) -> None:
         self._newest = newest
         self._kept: tuple[list[_Recent], list[tuple[int, bytes]]] = [], []
-        """The decoded calls, newest first, and the index and undecoded notes of each later effect.
-        They form one tuple, so that other threads read both in one step.
+        """Two lists: the decoded calls, newest first; and the log index and still encoded calls of
+        each later commit. They form one tuple, so that other threads read both in one step.
         """
         self._unread_bytes = 0
 
     def add(self, effects: Sequence[tuple[int, bytes]]) -> None:
-        """Keep the calls of some effects, given the index and the notes of each."""
+        """Remember the calls of some commits, given as pairs of log index and encoded metadata."""
         purges = [one for one in effects[:-RECENT_CALLS] if calls.ERASE in one[1]]
         for index, notes in (*purges, *effects[-RECENT_CALLS:]):
             self._kept[1].append((index, notes))

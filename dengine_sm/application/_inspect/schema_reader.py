@@ -39,10 +39,11 @@ _SCALARS = {cls.__name__: codec.decode for cls, codec in SCALARS.items()}
 
 
 def marked(shape: Shape, marks: Collection[str], place: str = "") -> Shape:
-    """Flag the parts of a shape that `Secret` marks, and return the shape.
+    """Flag the secret parts of a stored type (a shape) for masking, and return the shape.
 
-    The shape is changed in place, so it must be newly made. `place` is the name under which `marks`
-    would list the whole shape.
+    `marks` names the places that are annotated with `Secret`, such as `"User.password"`. The whole
+    shape is secret if `place` is among them. The shape is changed in place, so it must be newly
+    made.
     """
     for record in shape.reachable() if marks else ():
         fields: Any = getattr(record, "fields", {})
@@ -52,7 +53,7 @@ def marked(shape: Shape, marks: Collection[str], place: str = "") -> Shape:
 
 
 def is_marked(shape: Shape) -> bool:
-    """Tell whether `marked` has flagged a shape."""
+    """Tell whether a stored type is flagged as secret, so that its values have to be masked."""
     return "secret" in shape.other
 
 
@@ -138,7 +139,7 @@ def _record(shape: RecordShape, data: dict[str, Any], reveals: bool) -> Any:
 
 
 class _Packed(layout.Column):
-    """A column that returns a value as it is stored: its stamp, then CBOR."""
+    """A column that does not decode: it returns a value's stored bytes, a stamp byte and CBOR."""
 
     def _unpack(self, row: bytes) -> bytes:
         return row

@@ -38,7 +38,10 @@ def without_excluded(type_: Type, value: Any) -> Any:
 
 
 def with_numbers(type_: Type, value: Any) -> Any:
-    """Return a value with 0 or 1 for each bool that stands for a number, as JSON Schema demands."""
+    """Return a value in which each bool that is declared as `int` or `float` is 0 or 1.
+
+    Python takes `True` as a number, but JSON Schema does not.
+    """
     codec, found = call_codec(type_), []
 
     def converted(part: Type, data: Any) -> Any:

@@ -72,8 +72,9 @@ class Rules:
         paths = {name: one.paths[0] for name, one in self.fields.items()}
         self.has_aliases = any(path != (name,) for name, path in paths.items())
         self.has_overlaps = self.has_aliases and _overlap(paths.values())
-        """Whether the alias paths of the fields overlap, or count from the end of a list. Some
-        values of the fields then cannot be given by alias.
+        """Whether one field's alias path equals or lies within another's, as with `AliasPath("a")`
+        and `AliasPath("a", 0)`, or has a negative index. Input by alias then cannot give every
+        field a value of its own.
         """
 
     def _fields_in(self, schema: Any) -> Any:

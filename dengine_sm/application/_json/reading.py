@@ -44,8 +44,9 @@ UnionWarnings: TypeAlias = list[tuple[Type, Type]]
 that fits the JSON as well.
 """
 _Results: TypeAlias = dict[tuple[Type, int], tuple[Any, Any, UnionWarnings]]
-"""A cache of readings, by the type and the id of a JSON array or object. Each entry has that JSON,
-the value or the error of reading it, and the warnings about the unions within it.
+"""A cache of the attempts to read a JSON array or object as a type, by the type and the JSON's
+`id`. Each entry has the JSON, the resulting value or error, and the warnings about ambiguous
+unions.
 """
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
@@ -116,7 +117,8 @@ def _is_meant_as_json(text: str) -> bool:
 def is_word(type_: Type, *also: type) -> bool:
     """Tell whether the JSON of a type's values is never an array or object.
 
-    A `bytes` value may be an object in JSON. That is ignored if `also` includes `bytes`.
+    `bytes` gives False, because binary data is an object in JSON. Pass `bytes` in `also` to count
+    it as text.
     """
     if isinstance(type_, OneOf) or (isinstance(type_, Model) and type_.is_root):
         return all(is_word(part, *also) for part in type_.parts)
@@ -183,8 +185,8 @@ _NARROW = *_TIMES, int, Decimal, UUID, Enum
 _TERSE = re.compile(
     r"(?i)-?(?:[\d._]++ *(?:ms|min|[smhd]) *)+|(\d{4}-\d\d-\d\d|\d\d(?![-/. ]))[-+\d:.,TZ ]*"
 )
-"""Matches times in ISO 8601, and durations such as `1h30m`. A union reads other spellings as a time
-only if no other member fits.
+"""Matches the usual spellings of times: ISO 8601, and durations such as `1h30m`. In a union such as
+`date | str`, text in any other spelling is read as a time only if no other member fits.
 """
 _EXPECTED = {"NoneType": "null", "timedelta": "a duration such as 10s, 5m or 1.5h"}
 
@@ -198,7 +200,10 @@ class _MisfitError(Exception):
 
 
 class _SlipError(_MisfitError):
-    """The input is probably a mistake, so it is not passed to pydantic, which accepts it."""
+    """An error in JSON input that is final: pydantic is not tried as a fallback.
+
+    Pydantic would accept the input although it is probably a mistake, such as a misspelled field.
+    """
 
 
 def _misfit(type_: Type, value: Any) -> _MisfitError:
@@ -239,7 +244,10 @@ def has_rules(type_: Type) -> bool:
 
 
 def may_be_pairs(type_: Collection) -> bool:
-    """Tell whether two keys of a dict, or two items of a set, may look alike in JSON."""
+    """Tell whether two keys of a dict, or two items of a set, may look alike in JSON.
+
+    An example is `1` and `"1"` as keys. Such a dict may be written as `[[key, value], ...]`.
+    """
     key = type_.parts[0]
     kinds = ("union", "bytes", "float", "JSON", "SecretStr")
     return any(one.kind in kinds for one in key.reachable()) or has_rules(key)
@@ -258,9 +266,10 @@ class _Reader:
 
     @cached_property
     def _of_rivals(self) -> tuple[_Results, unions.Seen]:
-        """The caches for trying the later members of unions, after an earlier member has fitted.
+        """Two caches for checking whether JSON that fits one member of a union fits a later one.
 
-        The first cache has their readings, and the second the results of `unions.is_complete`.
+        The first has the values read as later members, and the second the results of
+        `unions.is_complete`.
         """
         return {}, {}
 
@@ -353,10 +362,12 @@ class _Reader:
     def _among(self, rivals: list[Type], member: Type, found: Any, value: Any, start: int) -> Any:
         """Choose between the first member of a union that fits, and later ones that may fit too.
 
-        `found` is the reading of `value` as `member`, and `rivals` are the later members. The
-        result is `found`, unless `value` is a scalar that only a rival would write. If two members
-        fit equally well, a warning is noted. The warnings from index `start` on come from the
-        reading as `member`.
+        `found` is the JSON `value` read as `member`, and `rivals` are the later members. A rival
+        wins only if `value` is a scalar that the rival would write exactly so, and `member` would
+        not. If two members fit equally well, a warning is added to `union_warnings`.
+
+        Reading `member` has added the warnings from index `start` on. A rival that wins replaces
+        them with its own.
         """
         # A constructor may change its arguments, so a rival gets objects of its own.
         (results, seen), reader = self._of_rivals, copy(self)
@@ -586,8 +597,9 @@ class _LenientReader(_Reader):
 def _agree(found: Any, rival: Type, other: Any) -> bool:
     """Tell whether two members of a union have read the same JSON with the same meaning.
 
-    `found` is the first member's reading, and `other` is that of the later member `rival`. A later
-    `TypedDict` counts as a record, and not as a `dict` that takes whatever is left.
+    `found` is the value read as the first member, and `other` the value read as the later member
+    `rival`. A later `dict` is a catch-all, and so agrees with a value of any other class. A later
+    `TypedDict` is no catch-all, although its values are dicts too.
     """
     is_record = isinstance(rival, TypedKeys) and type(found) is not dict
     return not is_record and unions.is_same(found, other)

@@ -99,7 +99,10 @@ def _title(hint: Any) -> str:
 
 
 def _is_alias_cycle(type_: Type) -> bool:
-    """Tell whether a collection contains itself without a class in between."""
+    """Tell whether a type is a recursive alias, such as `type Tree = list[Tree]`.
+
+    Recursion through a class does not count.
+    """
     found = [*type_.parts] if isinstance(type_, Collection) else []
     for one in found:
         if not isinstance(one, Structure):
@@ -196,8 +199,8 @@ def _structure(type_: Structure, components: dict[str, Any], is_result: bool) ->
 class _Serialized:
     """The JSON schema that pydantic gives for its own serialization of a class.
 
-    Pydantic writes the inner models in other forms than `json_of` does, so these get components of
-    their own.
+    Pydantic writes nested models differently from `json_of`. Their schemas are therefore added to
+    the OpenAPI document's components under separate names.
     """
 
     def __init__(self, rules: Rules, components: dict[str, Any]) -> None:

@@ -32,7 +32,10 @@ _FORMS: dict[str, frozenset[type]] = {
 
 
 def rivals_of(union: OneOf, member: Type, value: Any) -> list[Type]:
-    """Return the union's members after `member` that may fit `value` with another meaning."""
+    """Return the later members of a union that may also accept the JSON `value`.
+
+    They come after `member`, and might read the JSON as a different value than `member` does.
+    """
     rivals: list[Type] = []
     for tag, group in _rivals_by_tag(union, member):
         if tag is None or type(value) is not dict or tag not in value:
@@ -42,7 +45,10 @@ def rivals_of(union: OneOf, member: Type, value: Any) -> list[Type]:
 
 @lru_cache(1024)
 def has_rivals(type_: Type) -> bool:
-    """Tell whether a type has a union whose members may look alike in JSON with all fields."""
+    """Tell whether a type contains a union that can be ambiguous in JSON.
+
+    Only JSON that gives all fields counts, so a `Literal` field can tell two records apart.
+    """
     unions = [one for one in type_.reachable() if isinstance(one, OneOf)]
     groups = (
         group for one in unions for member in one.parts for group in _rivals_by_tag(one, member)
@@ -54,7 +60,8 @@ def has_rivals(type_: Type) -> bool:
 def _rivals_by_tag(union: OneOf, member: Type) -> list[tuple[str | None, list[Type]]]:
     """Return the union's members after `member` whose JSON may look like that of `member`.
 
-    They are grouped by the key of a `Literal` field that tells them from `member`, or else by None.
+    They are grouped by their tag: the JSON key of a `Literal` field, such as `kind`, whose value
+    distinguishes them from `member`. Members without such a field have the tag None.
     """
     groups: dict[str | None, list[Type]] = {}
     for other in union.parts[union.parts.index(member) + 1 :]:
@@ -165,7 +172,7 @@ def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
 
 
 def is_form_of(found: Any, value: Any) -> bool:
-    """Tell whether `found` would be written as the JSON scalar `value`.
+    """Tell whether writing the Python value `found` as JSON would give the scalar `value`.
 
     Numbers are compared without regard to their classes.
     """
@@ -176,7 +183,9 @@ def is_form_of(found: Any, value: Any) -> bool:
 
 
 def is_same(first: Any, later: Any) -> bool:
-    """Tell whether two readings of some JSON have one meaning, so that the first is right.
+    """Tell whether two members of a union have read the same JSON as equivalent values.
+
+    If so, the union is not ambiguous, and the value `first` is used.
 
     Numbers are compared without regard to their classes, and so are lists, tuples and sets. A later
     `str`, `bytes` or `dict` always agrees, because such a member of a union is meant for the values
