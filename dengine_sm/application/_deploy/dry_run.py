@@ -52,8 +52,9 @@ Report: TypeAlias = Callable[[str, int, int], None]
 _UNREAD = frozenset([STATE, NODES, CHECKS, EARLIER_COMMANDS])
 """The keys of the rows that no deploy depends on; a change to them needs no new check."""
 _CONVERTED_BYTES = 256 << 20
-"""How many bytes of a table's rows a deploy stores in converted form, having converted them to
-build an index. The other rows are converted later, in the background.
+"""The most bytes of converted rows that a deploy writes for one table. To build an index, the
+deploy has to convert every row to its new type, and it keeps the results up to this limit. The
+other rows are converted again later, in the background.
 """
 _LONGEST_BACKLOG = 1_000_000
 _REPORTED_ROWS = 1000
@@ -85,11 +86,14 @@ class Rehearsal:
     def __init__(self, newest: MachineClass, limits: Limits) -> None:
         self._newest, self._limits = newest, limits
         self.lock = threading.RLock()
-        """The lock that a caller holds from taking a read view until `changes` has checked it, so
-        that no view is older than the view that was checked last.
+        """A caller holds this lock while it opens a view of the state and passes it to `changes`.
+        Otherwise two threads could pass their views out of order, and the dry run cannot go back to
+        an older state.
         """
         self._backlog = 0
-        """About how many keys of changed rows were noted since the last check."""
+        """Roughly how many changed rows wait for the dry run's next check. Beyond a limit, their
+        keys are discarded to save memory, and the next check scans all rows.
+        """
         self._written: deque[tuple[int, int, list[bytes]]] = deque()
         self.checked: Progress | None = None
         """The log position of the rows that were checked last; None before the first check."""
@@ -111,7 +115,10 @@ class Rehearsal:
         self._backlog += len(noted)
 
     def note_entries(self, entries: Iterable[Entry]) -> None:
-        """Note the keys of the rows that some entries change, if another process applies them."""
+        """Note which rows some log entries change, so that the next check looks at these rows.
+
+        This is for entries that were applied elsewhere, as by another process.
+        """
         for entry in entries:
             if (keys := keys_in(entry.data)) is not None:
                 self.note(entry.index - 1, entry.index, keys)
@@ -124,7 +131,9 @@ class Rehearsal:
         return max(self.checked.index, self._written[-1][1] if self._written else 0)
 
     def changes(self, rows: Rows, target: Target, report: Report = lambda *_: None) -> Changes:
-        """Return the rows that deploy the program; the caller must not change them.
+        """Run the deploy on `rows` without storing anything; return the rows that it would write.
+
+        The result is cached, so the caller must not change it.
 
         Raises:
             SchemaError, ConversionFailed: `problems` names the rows that do not fit.
@@ -231,8 +240,9 @@ class _Scan:
             self._prefix,
             [(one, held._in_force[one].is_unique) for one in indexes],
         ]
-        """The inputs of the scan other than the rows. A scan may continue from an earlier scan only
-        if their inputs are equal.
+        """What the scan depends on besides the rows: the field's key prefix, the indexes to build,
+        and the old and new schema. A scan can reuse an earlier scan's results only if these are
+        equal.
         """
         self.unconverted: dict[bytes, str] = {}
         self._unindexed: dict[bytes, str] = {}

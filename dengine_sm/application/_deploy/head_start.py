@@ -22,8 +22,8 @@ from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._rows import STATE
 
 _READ_S = 30.0
-"""The timeout for reading the entries that a head start has missed. Without it, a shared log that
-has lost entries would be followed for ever.
+"""The timeout for reading the log entries that were committed after a head start checked its copy
+of the state. Without it, the read would wait for ever if a shared log has lost these entries.
 """
 _stamp_of = attrgetter("term", "index", "time_ms", "elapsed_ms")
 
@@ -31,7 +31,8 @@ _stamp_of = attrgetter("term", "index", "time_ms", "elapsed_ms")
 class HeadStart:
     """Checks a deploy on a copy of the state, before this process starts its node.
 
-    The node then takes over the check, and also the copy's rows if they are in memory.
+    Another process keeps serving meanwhile. The new node later checks only the rows that have
+    changed since. If the copy is in memory, the node also uses it instead of loading the state.
 
     Args:
         newest: the newest class of this program.
@@ -42,15 +43,17 @@ class HeadStart:
         self._newest, self._rehearsal = newest, Rehearsal(newest, limits)
         self._copy: ReadableState | None = None
         self._unconfirmed: Progress | None = None
-        """The log position of a check that queries have made, until the node's log is known to have
-        the same entry there. The checked copy may have come from another log.
+        """The log position of the dry run that this head start has adopted from local queries.
+        Their copy of the state may stem from another log, so the dry run is not trusted yet. This
+        becomes None once the same entry is found in the node's log.
         """
 
     @classmethod
     def of_queries(cls, copy: ReadableState) -> HeadStart | None:
-        """Return a head start from the dry run that queries have made on a copy of the state.
+        """Return a head start that reuses the deploy's dry run from this process's local queries.
 
-        The dry run may be from long ago. The result is None if there is no usable dry run.
+        Code that is not deployed yet makes such a dry run on `copy` in order to answer queries, so
+        it may be long out of date. The result is None if there is no usable dry run.
         """
         rehearsal = copy.rehearsal
         # Queries do not know the node's limits on sizes, which only a converted value can exceed.
@@ -83,14 +86,20 @@ class HeadStart:
         self._copy = copy
 
     def has_rows_for(self, log: CommitLog) -> bool:
-        """Tell whether `fill` has a copy of the state, and the log has the entries after it."""
+        """Tell whether the node can start from the checked copy of the state.
+
+        That needs a complete copy in memory, and a log that has all entries after it.
+        """
         if type(self._copy) is not ApplicationState:
             return False
         last = self._copy.progress.last_applied
         return last.index + 1 >= log.first_index and (log.is_shared or last <= log.last_log_id)
 
     def fill(self, machine: Any) -> bool:
-        """Move the copy's rows into an empty machine if both are in memory; return success."""
+        """Move the checked copy of the state into the new node's empty machine.
+
+        Return False, and move nothing, unless both keep their rows in memory.
+        """
         copy, state = self._copy, machine.state
         if not (isinstance(copy, ApplicationState) and isinstance(state.store, MemoryEngine)):
             return False
@@ -100,7 +109,7 @@ class HeadStart:
         return True
 
     async def continue_check(self, machine: Any, log: CommitLog) -> None:
-        """Hand the deploy's check over to the node's machine.
+        """Give the node's machine the results of checking the deploy on a copy of the state.
 
         The entries since the check are read from the log, so that only their rows are checked
         again. If they cannot be read, the node checks all rows.

@@ -67,7 +67,10 @@ class IndexBuild:
         self._tree.load(entries)
 
     def duplicates(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield two sort keys for each duplicate: its row's, and the first row's with its value."""
+        """Yield a pair for each row whose indexed value an earlier row has too.
+
+        The pair has the sort keys of this row and of the first row with the value.
+        """
         assert self._tree is not None
         for value in sorted(self._suspects):
             rows = map(sort_key_in, () if value in self._exempt else self._walk(value))

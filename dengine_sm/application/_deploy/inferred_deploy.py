@@ -31,11 +31,16 @@ DeployEvent: TypeAlias = (
     Literal["started_outdated", "started_with_drops", "up_to_date"]
     | Literal["deploy_possible", "deploy_needed", "timer_due", "loss_possible"]
 )
-"""The events of a deploy that are reported to the election of `connect`, which defines them."""
+"""The events that may trigger a deploy, such as a due timer. The node reports them to the election
+of the primary worker, which defines them and decides whether to deploy.
+"""
 
 
 class InferredDeploy:
-    """Asks the election of `connect` whether this node may deploy its code.
+    """Decides when a process that has not called `serve()` deploys its code.
+
+    Such a process may be a script that only reads, and should then not change the schema. The
+    election of the primary worker knows what the processes have done, and so is asked.
 
     Args:
         deploys_on: reports an event, and tells whether to deploy; None for a `Node`, which may
@@ -53,16 +58,19 @@ class InferredDeploy:
         self._deploys_on, self._peers, self._schedules = deploys_on, peers, schedules
         self._has_warned = False
         self.is_commanded = deploys_on is None
-        """Whether this code is known to be used for commands; False while the primary worker may be
-        a script that only reads.
+        """Whether some process with this code has sent a command, which shows that it is not just a
+        script that reads. It is always True for a plain `Node`.
         """
         self.look_s = math.inf
-        """The monotonic time at which to ask the election again; infinite once all is deployed."""
+        """The monotonic time at which to check again whether timers call for a deploy; infinite if
+        nothing is left to deploy.
+        """
 
     def may_deploy(self, *, is_needed: bool) -> bool:
         """Tell whether a request may trigger the deploy.
 
-        If the request needs the deploy and the election refuses, this raises `NotRunningError`.
+        `is_needed` says that the request cannot run without the deploy. If this process then has to
+        hand the node over to other code instead, this raises `NotRunningError`.
         """
         event: DeployEvent = "deploy_needed" if is_needed else "deploy_possible"
         if not is_needed and self._yields_to_peers():
@@ -75,7 +83,7 @@ class InferredDeploy:
         return False
 
     def deploys_for_timers(self, is_due: bool, stored: dict[str, str], due: Outline | None) -> bool:
-        """Tell whether to deploy without a command.
+        """Tell whether a due timer or a new schedule should trigger the deploy, without a command.
 
         Args:
             is_due: whether a timer is due.
@@ -106,7 +114,8 @@ class InferredDeploy:
     def _yields_to_peers(self) -> bool:
         """Tell whether to leave the deploy undone, because other nodes run the service.
 
-        That is so if they have another schema, and this process may be a script that only reads.
+        That is assumed if their schema differs from this code's, and no process with this code has
+        sent a command. This process may then be a script that only reads.
         """
         if self._deploys_on is None or not self._peers.have_other_schema():
             return False

@@ -39,20 +39,23 @@ class LocalProcesses(Protocol):
         ...
 
     def note_claim(self, rank: ServiceRank, service: Service, is_alone: bool) -> None:
-        """Learn the primary worker's service rank; it steps down for a process of higher rank."""
+        """Receive the node's decision on whether the primary worker is the service.
+
+        The primary worker steps down if another process has a higher service rank.
+        """
         ...
 
 
 class Claim(NamedTuple):
-    """A node's conclusion on whether it is the service, with the record that it has to commit."""
+    """A node's decision on whether it is the service, and what to store in the row `SERVICE`."""
 
     rank: ServiceRank
     service: Service
     has_commanded: bool
     """Whether a process with this code has sent a command."""
     is_known: bool = False
-    """Whether the node is the service, and its process has itself sent a command or belongs to a
-    program that the row `SERVICE` lists.
+    """Whether the node is the service on direct evidence: its own process has sent a command, or
+    the stored record of the service lists its program. Having the same code is not enough.
     """
     is_alone: bool = False
     """Whether no other service is live."""
@@ -75,7 +78,7 @@ class Role:
         self._own = None if processes is None else processes.process
         self._decoded: tuple[bytes | None, Service] = None, Service()
         self.claimed = Claim(ServiceRank.READER, Service(), has_commanded=False)
-        """The last claim that was committed."""
+        """The node's last committed decision on whether it is the service."""
 
     def own(self) -> Process:
         """Describe this process."""
@@ -96,10 +99,10 @@ class Role:
     def claim(
         self, row: bytes | None, nodes: Mapping[str, Offer], *, is_new: bool, has_jobs: bool
     ) -> Claim:
-        """Decide this node's present service rank, and what the row `SERVICE` should record.
+        """Decide this node's service rank, and how to update the stored record of the service.
 
         Args:
-            row: the row `SERVICE`.
+            row: the stored record, which names the service's code and programs.
             nodes: the other live nodes.
             is_new: whether this node creates the state.
             has_jobs: whether this node has seen timers, tasks or commands of clients.
@@ -138,36 +141,52 @@ class Role:
         return Claim(ServiceRank.SERVICE, service, has_commanded, is_known, is_alone)
 
     def _local(self) -> tuple[Process, Sequence[Process]]:
-        """Return this process and the other local processes; no others once it sent a command."""
+        """Return this process, and the other processes that share its node.
+
+        The others are omitted once this process has sent a command, because it is then the service
+        whatever they do.
+        """
         if self._processes is None:
             return self.own(), ()
         own = self._processes.process
         return own, () if own.has_commanded else self._processes.other_processes()
 
     def is_changed_by(self, claim: Claim, row: bytes | None) -> bool:
-        """Tell whether a claim has to be committed, since it differs from the last claim or row."""
+        """Tell whether a new decision on this node's service rank has to be committed.
+
+        It has to if it differs from the last decision, or from the service's stored record `row`.
+        """
         return claim[:4] != self.claimed._replace(service=self.recorded(row))[:4]
 
     def adopt(self, claim: Claim) -> None:
-        """Make a claim the present one, once it is committed or turns out to need no commit."""
+        """Put a decision on this node's service rank into effect, and tell the local processes.
+
+        Call it after the decision is committed, or has turned out to need no commit.
+        """
         self.claimed = claim
         if self._processes is not None:
             self._processes.note_claim(claim.rank, claim.service, claim.is_alone)
 
     def warn_of_jobs(self) -> None:
-        """Warn that timers and tasks wait, if this node only reads and no service is live."""
+        """Warn that timers and tasks do not run, if this node only reads and no service is up."""
         if self.claimed.rank is ServiceRank.READER and self.claimed.is_alone:
             warn_once("dengine_sm.application", _JOBS_WAIT, self._edits(self.claimed.service))
 
     def warn_if_replacing(self, row: bytes | None, claim: Claim) -> None:
-        """Warn if a claim replaces a declared service's code by that of an undeclared process."""
+        """Warn if a process that has not declared itself the service replaces the code of one.
+
+        A process declares itself the service with `serve()` or `host=True`.
+        """
         earlier, own = self.recorded(row), self.own()
         is_replaced = claim.service.has_code_of(own) and not earlier.has_code_of(own)
         if self._processes and is_replaced and earlier.is_declared and not own.is_declared:
             warn_of_replacing()
 
     def check_command(self, row: bytes | None, command: Code) -> None:
-        """Warn of a command that runs outside the service, unless it has the deployed code."""
+        """Warn if this process, which is not the service, runs a command with undeployed code.
+
+        `row` is the stored record of the code that the service has deployed.
+        """
         service = self.recorded(row)
         if service.code and not service.has_code_of(self.own()):
             warn(WarningKind.UNDEPLOYED_CODE, self._edits(service), code=command)

@@ -88,7 +88,10 @@ class Peers:
         self.gone = set()
 
     async def has_service(self, state: ApplicationState) -> bool:
-        """Tell whether a node that runs timers follows the log; temporary nodes do not count."""
+        """Tell whether some live node of the cluster is the service, and so runs the timers.
+
+        Temporary nodes do not count.
+        """
         offers = schema_agreement.offers(state.rows)
         offering = {name for name, one in offers.items() if one.runs_jobs}
         return bool(offering and (self._log is None or offering & await self._log.members()))

@@ -26,7 +26,9 @@ class Plan:
     problems: list[str] = attrs.field(factory=list)
     """The reasons why the new code would not start."""
     unknown: list[str] = attrs.field(factory=list)
-    """The fields that newer code has extended, if the deploy is a rollback; their data stays."""
+    """In a rollback, the fields that the newer code has added or extended. The older code does not
+    know this data, and keeps it.
+    """
     warnings: list[str] = attrs.field(factory=list)
     can_roll_back: bool = True
     """Whether the code that is now deployed would still run after this deploy."""
@@ -72,7 +74,7 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
 
 
 def _waiting_changes(binding: Binding, rows: Rows, changes: list[Change]) -> list[Change]:
-    """Return the changes that the first node with the new code could not deploy."""
+    """Return the schema changes that have to wait until the nodes with other code have stopped."""
     own, nodes = schema_agreement.offer_of(binding.newest), schema_agreement.offers(rows).values()
     version = schema_agreement.next_version(rows, own)
     first = Outline(binding, Target(version, schema_agreement.indexes_of(nodes)))

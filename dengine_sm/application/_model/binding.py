@@ -26,7 +26,9 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 Shapes: TypeAlias = tuple[Shape, Shape]
-"""The stored shape of a type, and the result of merging the class's type with it."""
+"""Two descriptions of one type: as the stored schema has it, and as merged with this code's
+declaration of it.
+"""
 
 
 @attrs.frozen
@@ -39,7 +41,9 @@ class Limits:
 
 
 class Binding:
-    """Maps the fields of the class in force to the rows of the stored schema.
+    """Connects the fields of a `Machine` class to their stored rows, by the stored schema.
+
+    It uses the version of the class that is deployed.
 
     A field that the class adds to the schema reads as its default, and cannot be written before the
     deploy. Stored data that the class does not know is kept.
@@ -48,7 +52,7 @@ class Binding:
         newest: the newest class of this program.
         rows: the rows that hold the stored schema.
         limits: the limits on the keys, values and sessions that are written.
-        omitted: the fields that the caller of a command does not know.
+        omitted: the record fields that a command's caller lacks, because it has older code.
 
     Raises:
         SchemaError: the class cannot read the state.
@@ -72,8 +76,8 @@ class Binding:
         self.changes = [*dict.fromkeys(merge.changes)]
         """What a deploy of this class would add to the stored schema, widen or drop."""
         self.unknown = [*dict.fromkeys(merge.unknown)]
-        """Descriptions of what newer code has added to the schema and this class lacks. If there
-        are any, this class never changes the stored types.
+        """A text for each part of the stored schema that this class lacks, because newer code has
+        added it. While there is any such part, this class never changes the stored types.
         """
         self.keys: dict[str, bytes] = {}
         self.pending: dict[str, str] = {}
@@ -109,7 +113,10 @@ class Binding:
         return [*dict.fromkeys(text.partition(": ")[0] for text in self.unknown)]
 
     def waits_for_drop(self) -> bool:
-        """Tell whether the class drops a field that is still stored, and lacks no other field."""
+        """Tell whether this code has removed a field whose data a deploy has yet to delete.
+
+        The result is False if the stored schema also has additions by newer code.
+        """
         return not self.unknown and any(one.kind == "drop" for one in self.changes)
 
     def _columns(self, name: str, shapes: Sequence[Shapes], own: dict[str, Any]) -> list[Column]:
@@ -168,7 +175,9 @@ class Binding:
         return StateSet(held) if field.container is set else held
 
     def marked_rows(self, before: Any, rows: Overlay) -> Iterator[tuple[Shape, Any, Any]]:
-        """Yield the shape and the old and new data of the rows whose records have unknown fields.
+        """Yield `(shape, old data, new data)` of rows with record fields that this code lacks.
+
+        The caller uses them to check that a command has not lost the data of these fields.
 
         Args:
             before: the rows, pinned before a command.
@@ -199,10 +208,11 @@ class Binding:
 
 
 def _lookup_of(key: Type) -> tuple[bool, list[Any]]:
-    """Return how a dict or set finds a key that equals a given key but is encoded differently.
+    """Return what a stored dict or set needs to find keys that are equal but encoded differently.
 
-    The result is whether a lookup has to compare all stored keys, and the enum members that may
-    equal keys of other types.
+    The first result says whether a lookup has to compare all stored keys, as for keys with their
+    own `__eq__`. The second lists the enum members that may equal a key of another type, as an
+    `IntEnum` member equals an `int`.
     """
     members = enums.ambiguous_in(key)
     has_others = any(one.kind in ("record", "frozenset of any") for one in key.reachable())
@@ -212,10 +222,10 @@ def _lookup_of(key: Type) -> tuple[bool, list[Any]]:
 def _orders_of(
     field: Field, stored: dict[str, Any], shapes: Sequence[Shapes], names: Mapping[type, str]
 ) -> tuple[dict[str, Order], dict[str, Order]]:
-    """Return the sort orders of a table, as the class sees them and as they are stored.
+    """Return two dicts of a table's sort orders: the declared ones, and the deployed ones.
 
-    The first dict has the orders that the class may read. The second has the indexes in force, by
-    their stored names.
+    The first has the order of the keys, and of each index that this code may look up. The second
+    has the indexes of the stored schema, by their stored names; writes have to update these.
     """
     (keys, values), by_value = shapes, stored.get("enums", {})
     orders = {

@@ -17,7 +17,7 @@ _SCOPE = "__scope__"
 
 
 class _Observer:
-    """Stands in for the scope of a machine, and notes that it is used."""
+    """A proxy for a machine's `Scope` that records each use, to detect reads of the state."""
 
     def __init__(self, scope: Any, uses: list[str]) -> None:
         vars(self).update(scope=scope, uses=uses)
@@ -54,7 +54,8 @@ def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any
 def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
     """Tell whether a value is a generator or function that could read a machine's state later.
 
-    The machines are identified by their `__dict__`s, in `attributes`.
+    It could if it holds a reference to a machine. `attributes` has the `__dict__` of each machine
+    to look for.
     """
     held: list[Any] = []
     if inspect.isgenerator(value):
@@ -87,7 +88,10 @@ class ObservedProperty(cached_property[Any]):
 
 
 class _NotKeptError(Exception):
-    """Carries a result past `lru_cache`, which keeps nothing of a call that raises."""
+    """Raised with a function's result to keep `lru_cache` from caching that result.
+
+    A wrapper outside the cache catches it, and returns the result.
+    """
 
 
 def observing(member: Any) -> Any:

@@ -51,11 +51,11 @@ _SIGNATURES = Column(Codec(list, lambda data: _Signature(*data[:3])))
 
 
 class _OwnDict(StateDict[K, V]):
-    """A stored dict that keeps its items directly under the key of its header.
+    """A stored dict whose rows have a fixed key prefix: the key of its header row.
 
-    It takes no generation number, as other containers do. So a timer's crash changes the fields'
-    rows and generations just as it did in 0.4.0, whatever file name the error has. The conformance
-    kit needs that to compare a logged call with its rerun.
+    Other containers get their prefix from a shared counter, the generation. If a timer's crash
+    advanced that counter, later containers would get other row keys than in 0.4.0. The conformance
+    kit needs the same keys to compare a logged call with its rerun.
     """
 
     __slots__ = ()
@@ -64,7 +64,11 @@ class _OwnDict(StateDict[K, V]):
         return self._key + b" "
 
     def clear(self) -> None:
-        """Delete each item at once, since a later cleanup of this prefix would hit new items."""
+        """Delete the items one by one, now.
+
+        Other dicts leave their old rows to a later cleanup. This dict reuses its key prefix, so
+        that cleanup would delete new items too.
+        """
         for key in [*self]:
             del self[key]
 
@@ -126,5 +130,8 @@ class CrashedTimers:
                 self._signatures[id] = kept._replace(problem=problem)
 
     def noted_problem(self, id: bytes) -> str:
-        """Return why the last code that started could not run a signature; "" if it could."""
+        """Return why the crashed timers with the command signature `id` cannot run, or "".
+
+        The node that started last has stored this reason, judging by its own code.
+        """
         return self._signatures[id].problem

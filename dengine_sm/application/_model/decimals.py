@@ -62,6 +62,6 @@ def context_in(suffix: bytes) -> decimal.Context | None:
 
 
 def run_in(context: decimal.Context | None, function: Callable[..., T], *args: Any) -> T:
-    """Call a function in a copy of a `decimal` context, or for None of the present context."""
+    """Call a function in a copy of a `decimal` context; None stands for the present context."""
     with decimal.localcontext(context):
         return function(*args)

@@ -27,7 +27,8 @@ from dengine_sm.storage._overlay import Overlay
 class Failure(NamedTuple):
     """The record of a periodic command's crashes since its last success.
 
-    A record that release 0.4.0 wrote may instead count one-off timers that it has deleted.
+    Release 0.4.0 also wrote such records for one-off timers, which it deleted when they crashed.
+    `is_periodic` is then False.
     """
 
     name: str

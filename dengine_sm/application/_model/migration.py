@@ -37,9 +37,7 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 Declarations: TypeAlias = frozenset[tuple[str, str, bool]]
-"""A set of declared indexes. Each has the stored names of its table and of itself, and whether it
-is unique.
-"""
+"""A set of declared indexes, each as `(table, index, is_unique)` with the stored names."""
 
 _WHOLE_TABLE = b"", None
 
@@ -79,8 +77,8 @@ class Outline:
         """The new versions of the class that the deploy puts in force, oldest first."""
         self.cls = cls = [binding.cls, *self.versions][-1]
         self.extended = binding.stored
-        """The stored schema with the edits that the code makes within the version in force, before
-        any new version is applied.
+        """The stored schema after the deploy's first step. That step applies the edits that need no
+        new version of the class, such as an added field. New versions are applied afterwards.
         """
         if not binding.unknown:
             self.extended = schema.merged(binding.newest, binding.stored, Merge())
@@ -91,7 +89,9 @@ class Outline:
         self.changes = [*binding.changes, *self._of_versions(binding.cls)]
         self.ends_way_back = any(one.kind in ("drop", "version") for one in self.changes)
         self.adds = bool(binding.changes)
-        """Whether the version in effect gains a field, a wider type or an index."""
+        """Whether the deploy adds an index, or edits the deployed version of the class, as by
+        adding a field or widening a type.
+        """
         self.adds_unique = False
         self.indexes: dict[str, dict[str, bool]] = {}
         """For each stored table, by field name: its indexes after the deploy, and whether each is
@@ -226,9 +226,10 @@ def _sorts_otherwise(old: dict[str, Any], new: dict[str, Any], index: str) -> bo
 
 
 def _ambiguous_edits(old: dict[str, Any], new: dict[str, Any], index: str) -> list[str]:
-    """Name the named tuples whose fields have changed, if the index cannot be sorted again.
+    """Return the names of the edited named tuples that make it impossible to re-sort an index.
 
-    That is the case if a sort key does not show which tuple of a union it was made from.
+    An edit of a named tuple's fields requires converting the stored sort keys. That is impossible
+    in a union of tuples, if a sort key does not show which member it was made from.
     """
     before, after = ([*one.all()] if (one := _tuples(entry, index)) else [] for entry in (old, new))
     fields = {one.name: one.names for one in before if one.names}
@@ -303,9 +304,11 @@ def _store(rows: Overlay, old: Binding, new: Schema) -> Binding:
 
 
 def _convert(rows: Overlay, old: Binding, cls: MachineClass, names: Collection[str]) -> Binding:
-    """Rewrite the values of some fields: for the next version, or without their dropped fields.
+    """Convert the stored values of the fields `names` to their types in `cls`.
 
-    A dict or table is converted later, other fields at once.
+    A deploy does this for a new version of the class, or to delete the dropped fields of records.
+
+    A dict or table is converted later, in the background. Other fields are converted at once.
     """
     fields = {}
     for key, name, field in fields_by_stored_name(cls):

@@ -125,8 +125,9 @@ class Operation(Generic[M_contra, P, R_co]):
     def invoke_in_past(self, scope: Any, args: Sequence[Any]) -> Any:
         """Run a query on an earlier state, and return a copy of its result.
 
-        For the records in the result, it remembers the stored fields that their classes lack, so
-        that a command can store these records again without loss.
+        The earlier state's records may have fields that this code's classes lack. The values of
+        these fields are remembered, so that they are not lost if the caller passes such a record to
+        a command.
         """
 
         def finish(result: Any) -> Any:
@@ -240,9 +241,10 @@ class Operation(Generic[M_contra, P, R_co]):
         return [self.version, self.name, values, self.data_name]
 
     def with_past_records(self, bound: Sequence[Any]) -> tuple[list[Any], bytes] | None:
-        """Return a command's encoded arguments and suffix, if they hold records from the past.
+        """Encode a command's arguments, if they hold records read from an earlier state.
 
-        These are records that a query has read from an earlier state. Without any, it returns None.
+        Such records may have had fields that this code's classes lack, which are sent along. The
+        result is the arguments and the bytes to append to the call, or None without such records.
         """
         if self._has_records and PastRecords.exist() and not self.is_read_only:
             return PastRecords().sent(self.types, bound)
@@ -260,7 +262,11 @@ class Operation(Generic[M_contra, P, R_co]):
         return fields, suffix
 
     def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int | str) -> bytes:
-        """Encode a call with its contexts; `session` is session and sequence, or a key."""
+        """Encode a call, followed by the caller's `decimal` context and trace context.
+
+        `session` lets the node recognize a repeated call. It is a session id and a sequence number,
+        or an idempotency key, or empty.
+        """
         fields, suffix = self.parts(args, kwargs)
         return encode([*fields, *session]) + suffix
 

@@ -69,7 +69,11 @@ class Schedule:
         return jump_ms <= _CORRECTION_MS and (isinstance(self.when, str) or jump_ms <= self.when)
 
     def skips(self, timer: Scheduled, time_ms: int) -> bool:
-        """Tell whether a due timer is skipped: `missed` is "skip", and no recent run is due."""
+        """Tell whether to skip a due run because it is too late.
+
+        That needs `missed="skip"`, and a run that is over a minute late. It still runs if another
+        run of the schedule has become due within the last minute.
+        """
         is_late = self.missed == "skip" and bool(timer[0]) and time_ms - timer[1] > _MISSED_MS
         with suppress(ValueError):  # `set_next` reports an invalid schedule.
             return is_late and self.after(time_ms - _MISSED_MS - 1) > time_ms
@@ -176,7 +180,7 @@ def stored_in(rows: Rows) -> dict[str, str]:
 def adopt(
     rows: Overlay, machine: MachineClass, time_ms: int, kept: Set[str], keeps_missed: bool
 ) -> None:
-    """Make the schedules of a class take effect, and end the others.
+    """Store the `every` and `cron` schedules of a class, and remove those it no longer declares.
 
     Args:
         rows: the rows to change.

@@ -124,7 +124,10 @@ def fingerprint(newest: MachineClass, cls: MachineClass) -> bytes:
 
 
 def has_dropped(rows: Rows, newest: MachineClass, cls: MachineClass) -> bool:
-    """Tell whether this class was deployed before, and its dropped fields were deleted then."""
+    """Tell whether an earlier deploy of this class has already deleted its `dropped` fields.
+
+    A rollback to the class must not delete them again.
+    """
     return fingerprint(newest, cls) in layout.read(rows, FINISHED_DROPS, [])
 
 
@@ -157,9 +160,10 @@ def refuse(cls: MachineClass, problems: Sequence[str], advice: str) -> None:
 
 
 def merged(newest: MachineClass, stored: Schema, merge: Merge) -> Schema:
-    """Return a schema that can read both the stored values and the class's values; see `Merge`.
+    """Merge the stored schema with the types that the class declares, and return the result.
 
-    The result has only the fields of the class, and the indexes that are stored.
+    Its types fit both the stored values and the class's values. It has only the class's fields, and
+    only the stored indexes. The differences are recorded in `merge`.
     """
     cls = version_of(newest, stored["version"])
     for key in sorted(stored["fields"].keys() - {one.stored_as for one in cls.fields.values()}):

@@ -37,11 +37,13 @@ class Offer:
     indexes: Declarations = frozenset()
     """The indexes that any of the processes that share the node declares."""
     commands: frozenset[bytes] = frozenset()
-    """The signature ids of the node's commands; empty while the node waits to become the service.
+    """An id for the name and parameters of each command that the node can run. The set is empty
+    while the node is not yet the service.
     """
     is_known: bool = True
-    """Whether the node runs timers and tasks, and its process has sent a command or belongs to a
-    program that the row `SERVICE` lists.
+    """Whether the node runs timers and tasks, and is the service on direct evidence. The evidence
+    is that its own process has sent a command, or that the stored record of the service lists its
+    program.
     """
     is_earlier_release: bool = False
     """Whether the node runs 0.3.0 or earlier; no deploy may happen without its agreement."""
@@ -145,9 +147,10 @@ def agreed(rows: Rows, own: dict[int, bytes]) -> int | None:
 def allows(rows: Rows, own: dict[int, bytes], outline: Outline) -> bool:
     """Tell whether the live nodes allow a deploy now.
 
-    Nodes with other code can run on a schema that has gained a field, a wider type or an index, and
-    they never remove that addition while a live node declares it. Every other change needs their
-    agreement: it would either stop them, or they would undo it with their next command.
+    A deploy may add a field or an index, or widen a type, unless a node runs 0.3.0 or earlier.
+    Nodes with other code can still run, and keep the addition while a live node declares it. For
+    any other change, all nodes need the same schema in their code. Otherwise the change would stop
+    them, or they would undo it with their next command.
     """
     if (version := agreed(rows, own)) is not None and version >= outline.cls.version:
         return True

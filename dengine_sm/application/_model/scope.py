@@ -40,12 +40,12 @@ class Scope:
         self.has_read_time = False
         """Whether a method has read `now`."""
         self.seed: tuple[int, ...] = ()
-        """The seed of the command's random numbers. Each command gets a new tuple, by whose
-        identity `random` notices a new command.
+        """The seed of the running command's random numbers. Each command gets a new tuple object,
+        so `random` starts a new generator when this is no longer the same object.
         """
         self.origins: Origins | None = None
-        """The origins of the arguments' records, if this scope runs one command for a caller with
-        older code; otherwise None.
+        """Tracks the records among a command's arguments that lack fields, because the caller has
+        older code. It is None unless this scope runs one command for such a caller.
         """
         self.function: Any = None
         """The outermost command or query that runs, or that has run last."""
@@ -72,7 +72,10 @@ class Scope:
         self.time_ms, self.elapsed_ms = time_ms, elapsed_ms
 
     def is_called_from_outside(self) -> bool:
-        """Tell whether a direct call of a method must be checked like a call through a node."""
+        """Tell whether a test is calling a method directly, on an in-memory instance.
+
+        Such a call gets the same checks as a call through a node.
+        """
         return False
 
     def random(self) -> Random:
@@ -218,9 +221,11 @@ class Scope:
         return result
 
     def _require_nothing_lost(self, origins: Origins, before: Pinned) -> None:
-        """Fail a command that has lost the stored value of a field that only newer code knows.
+        """Fail a command that would erase the data of a record field that only newer code declares.
 
-        A command also fails here if it has to run again with completed arguments.
+        It also fails a command whose caller has older code, if an argument's missing fields were
+        just filled in from a stored record. The command is then run again, so that it sees these
+        fields.
         """
         if origins.must_rerun:
             raise NewerDataError("an argument was incomplete")
@@ -278,7 +283,11 @@ class BareScope(Scope):
         super().__init__(binding, Overlay(self.own), machine)
 
     def is_called_from_outside(self) -> bool:
-        """Tell whether the caller is a test, and neither a command nor a node's `__init__`."""
+        """Tell whether a test is calling the method directly.
+
+        The result is False within another command or query, and while a node runs the machine's
+        `__init__` to create its state.
+        """
         return RUNNING.get(None) is None and not _IS_CREATING.get()
 
     def run(self, *args: Any, **kwargs: Any) -> Any:

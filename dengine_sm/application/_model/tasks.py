@@ -65,20 +65,23 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 TASK_REPORT = b"\xffT1"
-"""The prefix of the request in which a task runner reports the outcomes of attempts: `[node, [[key,
-error or null, verdict, pause]]]`.
+"""The prefix of the request in which a node reports how its attempts at tasks have ended. The
+prefix is followed by `[node, [[task key, error or null, verdict, pause], ...]]`.
 
-A verdict is `FAILED`, `PARKED`, `DEFERRED` or 0. The pause is in ms; without one, the default
-back-off applies. In a cluster a second item follows: `[the row TASK_DEATHS, whether the node gives
-up its lease, the end of the lease that it replaces]`; see `crash_loop.py`.
+The verdict is `FAILED` (for good), `PARKED` (quarantined), `DEFERRED` (not counted) or 0. The pause
+before the next attempt is in ms; without one, the default back-off applies.
+
+In a cluster, one node holds a lease to run tasks, and a second item follows: `[the row TASK_DEATHS,
+whether the node gives up its lease, the end of the lease that it replaces]`; see `crash_loop.py`.
 """
 DEFERRED = 1
 """The verdict on an attempt that does not count as a failure, because it has met an unfinished
 deploy or a blocked event loop.
 """
 FAILED, PARKED = 1 << 60, 1 << 61
-"""The times of the next attempt that mark a task as failed for good, or as quarantined. A
-quarantined task's `code_in` digest is added to `PARKED`.
+"""Two times that never come. Stored as the time of a task's next attempt, `FAILED` marks it as
+failed for good, and `PARKED` as quarantined. A digest of the task's code is added to `PARKED`, so
+that a later edit of that code is noticed.
 """
 LEASE_MS = 5000
 EXAMPLES = 3
@@ -202,7 +205,11 @@ class Task(Generic[P, R]):
     def _encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> tuple[dict[str, Any], list[Any] | None]:
-        """Return the encoded arguments by name, and their shapes if they carry newer fields."""
+        """Return the encoded arguments by name, and descriptions of their types or None.
+
+        The types are described only if an argument is a stored record with fields that newer code
+        has added. These fields are passed on to the task.
+        """
         types = self._types
         with named(self.name):
             given = self._bind(args, kwargs)
@@ -216,7 +223,11 @@ def _digest_of(shapes: dict[str, Any]) -> bytes:
 
 
 def _mark_of(shapes: dict[str, Any]) -> str:
-    """Return the ending for the id of a task whose arguments carry fields of newer code."""
+    """Return a short digest of a task's argument types, to be used as the end of its id.
+
+    It is used if the arguments have record fields that the scheduling code does not declare. The id
+    then tells with which types they were stored.
+    """
     return _digest_of(shapes)[:4].hex()
 
 
@@ -479,7 +490,10 @@ def run_tasks(machine: Any) -> None:
 
 
 def _is_longer(one: Any, other: Any) -> bool:
-    """Tell roughly whether a range has more rows than another, reading about the shorter one."""
+    """Tell roughly whether the selection `one` has more rows than `other`.
+
+    The cost depends on the shorter selection alone.
+    """
     offset = 0
     while one.page(1, offset=offset).items:
         if not other.page(1, offset=offset).items:
@@ -526,7 +540,7 @@ class Tasks:
         self.failing[min(now_ms, key[0]), key[1]] = self.failing.pop(key)
 
     def review(self, now_ms: int) -> list[list[Any]]:
-        """Retry the parked tasks whose function was edited; return the tasks that stay parked."""
+        """Retry the quarantined tasks whose function was edited; return those still quarantined."""
         for key, stored in [*self.failing.range((PARKED,))]:
             if is_edited(stored, key[0] - PARKED):
                 self.retry(key, now_ms)
@@ -548,7 +562,7 @@ class Tasks:
         return [*StateDict[str, list[Any]](self._rows, TASK_SIGNATURES).values()]
 
     def table_of(self, key: Any) -> Table[Any, list[Any]]:
-        """Return the table that a key belongs to."""
+        """Return the table for a task's key: the table of new tasks, or of failing tasks."""
         return self.new if type(key) is int else self.failing
 
     def delete(self, key: Any) -> None:
@@ -564,7 +578,10 @@ class Tasks:
             self._rows.update({key: None})
 
     def delete_stray_traces(self) -> None:
-        """Delete trace contexts whose tasks have ended on a node of 0.3.0, which leaves them."""
+        """Delete the stored trace contexts of tasks that no longer exist.
+
+        A node of release 0.3.0 leaves them behind when it finishes a task.
+        """
         # With more tasks, the cleanup is left to a later start.
         if len(self.new) + len(self.failing) <= _MOST_AT_START:
             rows = islice(self._rows.scan(TASK_TRACE, TASK_TRACE + b"\xff"), 10 * _MOST_AT_START)
