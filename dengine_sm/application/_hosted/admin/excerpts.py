@@ -62,8 +62,8 @@ class Excerpt:
         self._prefixes: dict[bytes, Iterable[bytes]] = {}
         self._all_prefixes: tuple[bytes, ...] = ()
         self._sizes: dict[bytes, int] = {}
-        """The estimated sizes of a sample of the omitted rows, by key. A row is in the sample if
-        the checksum of its key is a multiple of `_one_in`.
+        """The sizes of a sample of the rows that the excerpt omits, by key. The size of the whole
+        state is estimated from them. About one row in `_one_in` is sampled, by its key's checksum.
         """
         self._one_in = 1
 
@@ -140,9 +140,10 @@ def _prefixes_in(rows: Overlay, key: bytes) -> Iterable[bytes]:
 
 
 def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt | None:
-    """Build an excerpt from a snapshot and the log after it.
+    """Read a state's schema, sizes, tasks and timers from a snapshot and the log after it.
 
-    The result is None unless they hold the effects of a `Machine`.
+    The result is None if the data is not a `Machine`'s, or is in the old format that logs calls
+    instead of changed rows.
     """
     excerpt, snapshot = Excerpt(), log_range.snapshot
     if log_range.data_name is None:
@@ -160,7 +161,10 @@ def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt 
 
 
 def unless_left_out(excerpt: Excerpt | None, read: Callable[[Excerpt], T]) -> T | None:
-    """Return the result of `read` on an excerpt; None without one, or if it lacks a needed row."""
+    """Return `read(excerpt)`, or None if `read` asks for a row that the excerpt omits.
+
+    The result is also None if `excerpt` is None.
+    """
     if excerpt is None:
         return None
     try:

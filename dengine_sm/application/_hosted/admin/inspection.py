@@ -89,7 +89,7 @@ Question: TypeAlias = Callable[[Inspection], Any]
 
 
 class _OnExcerpt(MemoryEngine):
-    """An engine whose read views are an excerpt."""
+    """An engine that reads from an `Excerpt`, a copy of the state without the fields' items."""
 
     def __init__(self, directory: Path, excerpt: Excerpt) -> None:
         self._excerpt = excerpt

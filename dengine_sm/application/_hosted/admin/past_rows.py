@@ -36,7 +36,10 @@ _OLD_CALLS = (
 
 
 class PastRows:
-    """A target for `replay` that keeps an application's rows in SQLite, without its code."""
+    """Rebuilds an application's rows in SQLite, from the snapshot and entries of a `replay`.
+
+    It does not need the application's code.
+    """
 
     def __init__(self, database: sqlite3.Connection, report: Report) -> None:
         self._database, self._report = database, report
@@ -81,7 +84,11 @@ class PastRows:
         self._report(sum(len(entry.data) for entry in chunk))
 
     def require_complete(self) -> None:
-        """Raise `NeedsCodeError` if calls were skipped, and no effect has replaced their rows."""
+        """Raise `NeedsCodeError` if the rows are incomplete because of entries in the old format.
+
+        Such entries hold calls, which only the application's code can run, so they were skipped.
+        The first entry in the new format holds all rows, and so makes up for them.
+        """
         progress = effects.Progress.unpack(self.get(STATE))
         if progress.has_old_entries and not progress.base:
             raise NeedsCodeError(_OLD_CALLS)
@@ -140,7 +147,10 @@ def dump_lines(
     machine: Any,
     prefix: str,
 ) -> Generator[bytes]:
-    """Yield the dump of the fields with a prefix; the other arguments are those of `rows_at`."""
+    """Yield a past state as JSON lines, for the fields whose names begin with `prefix`.
+
+    The other arguments are those of `rows_at`.
+    """
     with rows_at(log_range, scratch, reading, machine) as rows:
         if machine is None or schema_reader.version_in(rows) is None:
             yield from dump.without_code(rows, log_range.data_name, prefix)

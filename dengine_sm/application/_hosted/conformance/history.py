@@ -85,8 +85,8 @@ def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
 def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
     """Yield each call in a history file that behaves differently now, as a `Change`.
 
-    A change whose entry is None is about the state after the last entry that is a call, as release
-    6286cdb logged them.
+    The oldest logs (release 6286cdb) hold calls instead of changed rows. For these calls, the final
+    state is compared too, and a difference in it is yielded with None as its entry.
     """
     start, rows, checksums, *of_effects = decode_any(file.read_bytes())
     blocks = [EntryBlock(at, term, [*map(tuple, times)], data) for at, term, times, data, _ in rows]
@@ -105,9 +105,10 @@ def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
 
 
 def _rows_at(machine: type[Machine], start: Any) -> Changes:
-    """Return the rows of the snapshot `start`, if the log had switched to effects before it.
+    """Return the rows from which a recorded history starts: those of the snapshot `start`.
 
-    Otherwise return no rows, because the first effect in the log contains all rows.
+    The result is empty without a snapshot, or if it is from when the log still held calls instead
+    of changed rows (effects). The log's first effect then contains all rows.
     """
     application = Application(machine, Path())
     if start and not application.reads(start[3]):
@@ -131,7 +132,10 @@ def _is_before_switch(entry: Entry) -> bool:
 def _record_effects(
     machine: type[Machine], first_rows: Changes, log: Sequence[Entry]
 ) -> list[Batch]:
-    """Return a batch for each accepted effect, by running its calls on the state before it."""
+    """Run the calls of each commit in `log` again, and return a record of what they did.
+
+    There is one record for each commit, whose calls run on the state before that commit.
+    """
     stored, batches = {**first_rows}, []
     state, rerun = Patched(OwnRows(), stored), Rerun(machine)
     detector = NondeterminismDetector(Path(os.devnull))
@@ -147,7 +151,11 @@ def _record_effects(
 
 
 def _record_calls(machine: type[Machine], start: Any, log: Sequence[Entry]) -> list[Any]:
-    """Replay entries twice, and keep the results and checksums that are equal both times."""
+    """Replay a log in the old format, whose entries are calls; return the data to record.
+
+    The data has each call's result and each field's final checksum. The log is replayed twice, and
+    whatever differs between the runs is left out, since no test could rely on it.
+    """
     if not any(entry.data for entry in log):
         return [None, [], {}]
     blocks = [EntryBlock.of([*part]) for _, part in groupby(log, lambda entry: entry.term)]

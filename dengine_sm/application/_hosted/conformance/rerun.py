@@ -106,10 +106,11 @@ class Rerun:
     def record(
         self, state: Rows, index: int, effect: Effect, detector: NondeterminismDetector
     ) -> Batch:
-        """Run the calls of an effect on `state`, the rows before it; return the batch to record.
+        """Run the calls of one commit again on `state`, the rows before it; return what they did.
 
-        A step is compared later only if it gives the logged rows, does the same twice, and uses no
-        clock, random source or file.
+        A later test compares changed code with this record. It skips each call that is not
+        reproducible here: one that writes other rows than the log has, differs between two runs, or
+        uses a clock, a random source or a file.
         """
         batch = self._record(state, index, effect, detector)
         if not _unchecked(batch):
@@ -187,7 +188,7 @@ class Rerun:
 
 
 def _unchecked(batch: Batch) -> int:
-    """Return the number of steps in a batch that have no result, and so are never compared."""
+    """Count the steps in a recorded commit that were not reproducible, and so have no result."""
     return sum(result is None for *_, result in batch[-1])
 
 
@@ -252,7 +253,7 @@ def _content(scope: Scope, name: str) -> dict[tuple[Any, ...], Any]:
 
 
 def _changed_rows(scope: Scope, name: str, keys: Sequence[bytes]) -> list[Any]:
-    """Return the part of a field that the rows with the given keys hold, and its header row.
+    """Return a field's header, and those of its items whose row keys are among `keys`.
 
     Comparing only this part of two states avoids reading the whole field.
     """

@@ -70,14 +70,14 @@ class Step:
 
 
 class Search:
-    """Runs random sequences, and adds what fails to the findings of a trial.
+    """Searches for failures of a `Machine` by running random sequences of calls.
 
     Args:
-        trial: the trial that opens the machines.
+        trial: the running conformance test, which opens the machines and collects the failures.
         machine: the class of those machines.
-        given: the user's strategies.
-        invariants: the functions to check after each step. If there are any, a call that fails is
-            no finding.
+        given: the user's Hypothesis strategies for arguments.
+        invariants: the functions to check after each step. If there are any, a call that raises is
+            not reported as a failure.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class Search:
         self.tally = Tally()
 
     def run(self) -> None:
-        """Run random sequences of calls; shrink each new finding, and add it to the trial."""
+        """Run random sequences of calls; report each new failure with a shortened sequence."""
         findings = self._trial.findings
         times_ms = itertools.cycle([FIRST_TIME_MS] * 6 + AWKWARD_TIMES_MS * 3)
         for _ in range(self._trial.effort(30, 200, 3000)):
@@ -230,13 +230,15 @@ class CallSequence:
         self.errors: list[str] = []
         """The error of each call; empty if the call succeeded."""
         self.findings: dict[str, tuple[Finding, int]] = {}
-        """Each finding by its `what`, with the number of steps that led to it."""
+        """The failures found, by the description of what failed. Each comes with the number of
+        steps that led to it.
+        """
         self._invariants, self._timer_failures = invariants, timer_failures
         self._history = [f"it is {shown_time(time_ms)}"] * (time_ms != FIRST_TIME_MS)
         self._time_ms, self._elapsed_ms = time_ms, 1
 
     def perform(self, reference: EffectLog, steps: Iterable[Step]) -> None:
-        """Run steps on the reference machine, and inspect it before the first and after each.
+        """Run calls and waits on the machine in `reference`; inspect it at first and after each.
 
         Each inspection checks the invariants, and collects the stored values for reuse.
         """
@@ -255,7 +257,7 @@ class CallSequence:
             self._look(reference.machine(), step.number, result)
 
     def note(self, what: str, expected: str, observed: str) -> None:
-        """Add a finding with the history so far, unless an earlier one has the same `what`."""
+        """Record a failure of `what` with the steps so far, unless `what` has failed before."""
         if what not in self.findings:
             finding = Finding(what, expected, shown(observed), tuple(self._history))
             self.findings[what] = finding, len(self.steps)

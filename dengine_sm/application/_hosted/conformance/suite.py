@@ -168,8 +168,9 @@ def _expect_pure_converters(
 ) -> None:
     """Note a finding for each converter whose result does not depend on its argument alone.
 
-    Each value in the old machine's dicts is converted twice, under the detector. A converter must
-    be pure, because every read converts an old value again until the new value is stored.
+    Each value in the dicts of `old` is converted twice, while `detector` watches for sources of
+    nondeterminism such as the clock. A converter must be pure, because every read converts an old
+    value again until the new value is stored.
     """
     expected = "a result that depends on the argument alone"
     for name, field in old.fields.items():

@@ -24,7 +24,9 @@ class MachineCall(Call):
         self._fields, self._suffix = [*fields, key] if key else fields, suffix
         self.has_key, self.is_task = bool(key), is_task
         self.version: int = fields[0]
-        """The class version that the next attempt names; `MachineSender.route` may lower it."""
+        """The version of the machine's class that is sent with the call. `MachineSender.route` may
+        lower it for a task's call, so that the call does not trigger the deploy of a newer version.
+        """
         self.own_version = self.version
         super().__init__(encode(self._fields) + suffix)
 

@@ -46,7 +46,8 @@ class _Base(BaseConnection, Generic[M]):
         super().__init__(opener, timeout_s, opener.settings.probe_s)
         self._machine = machine
         self._metrics = CallMetrics()
-        """The metrics of local queries. Once a dispatcher is open, they are its router's metrics.
+        """The metrics of the queries that run in this process. Unless the connection is read-only,
+        this is later replaced by the router's object, whose counts are reported to the node.
         """
 
     if TYPE_CHECKING:  # a `cast` would cost every call
@@ -67,9 +68,10 @@ class _Base(BaseConnection, Generic[M]):
         return MachineCall(fields, suffix, key, is_task=CURRENT.get(None) is not None)
 
     def _local_at_once(self) -> LocalReader | None:
-        """Return the reader for local queries without waiting, or raise `NotLocalError`.
+        """Return the reader that runs queries in this process, without waiting.
 
-        Return None if the election has not looked for a primary worker yet.
+        Return None if the connection has not yet looked for a primary worker; the caller then has
+        to wait. Raise `NotLocalError` if the connection cannot run queries locally.
         """
         if self._opener.is_readonly:
             return self._reader()
@@ -82,7 +84,7 @@ class _Base(BaseConnection, Generic[M]):
         return dispatcher.local
 
     async def _local_later(self, dispatcher: MachineDispatcher) -> LocalReader:
-        """Return the local queries' reader once the election has looked for a primary worker."""
+        """Wait until the connection has looked for a primary worker; return the local reader."""
         assert dispatcher.worker is not None and dispatcher.local is not None
         await dispatcher.worker.has_looked.wait()
         self._metrics = dispatcher.router.local_queries.metrics
@@ -121,7 +123,7 @@ class _Base(BaseConnection, Generic[M]):
     def _answered(
         self, by: MachineDispatcher, call: Operation[Any, Any, R], result: ApplyResult
     ) -> R:
-        """Decode a result from the node, and keep later local queries from seeing less."""
+        """Decode a result from the node; later local queries then see a state at least as new."""
         if by.local is not None:
             by.local.invalidate()
         value: R = result_of(call, result, self._machine.versions)
@@ -332,18 +334,22 @@ class _Watch(Generic[R]):
         self._last: ApplyResult | None = None
         self._is_readonly = connection._opener.is_readonly
         self.since_s: float | None = None
-        """The `since_s` for `LocalReader.run`: None for the first result, and then minus infinity.
+        """The time after which the query's read barrier must have begun; see `LocalReader.run`.
 
-        Only the first result needs a read barrier, because the later results follow the log.
+        It is None, the usual rule, for the first result. Afterwards it is minus infinity: later
+        results follow the log, and so need no new read barrier.
         """
         self.schema_error: Exception | None = None
-        """Why this code cannot read the state, if the primary worker runs the query for that
-        reason.
+        """The error that keeps this process's code from reading the stored state, or None. After
+        such an error, the primary worker runs the query instead.
         """
 
     @contextmanager
     def outlasting_outage(self) -> Iterator[None]:
-        """After the first result, suppress the error of a node or log that is out of reach."""
+        """Suppress the errors of an unreachable node or log, so that the watch survives an outage.
+
+        They are still raised before the watch's first result, and on a read-only connection.
+        """
         try:
             yield
         except DEngineError as exc:
@@ -354,7 +360,7 @@ class _Watch(Generic[R]):
 
     @contextmanager
     def waiting(self, local: LocalReader, commit: Future[None]) -> Iterator[Future[None]]:
-        """Provide a future that is done when the query may return something else."""
+        """Yield a future that is done when the result may have changed; cancel it on exit."""
         changed = local.idle_watches.next_change(local, self._read, commit)
         try:
             yield changed

@@ -26,7 +26,9 @@ class MachineDispatcher(Dispatcher):
         """The commands that blocking callers wait for. A close gives them a short time to finish.
         """
         self._takes_queries: tuple[CodeFingerprint | None, bool] = None, False
-        """The primary worker at the last query, and whether it takes queries on the command socket.
+        """A cached pair: the primary worker that the last query found, and whether queries may be
+        sent to it over the command socket. They may not if it has other code, or has hung up on
+        one.
         """
         super().__init__(router, local)
 

@@ -43,9 +43,10 @@ _PART_BYTES = 1 << 20
 
 
 class Request(IntEnum):
-    """The kinds of request on the feed socket.
+    """The requests that a worker sends to the primary worker, to keep its local queries current.
 
-    Each answer has the log index of the node's state, the id of its last effect, and a value.
+    They travel over the feed socket. Each answer has the log index of the node's state, the id of
+    its last commit (effect), and the request's result.
     """
 
     BARRIER = 0
@@ -57,7 +58,8 @@ class Request(IntEnum):
     ENTRIES = 3
     """Returns the entries after the given log index, or None if they are no longer kept."""
     ROWS = 4
-    """Copies the state's rows in parts, and returns how many; None if they exceed the given size.
+    """Makes a copy of all rows, split into parts that `PART` fetches. It returns the number of
+    parts, or None if the rows exceed the given size.
     """
     PART = 5
     """Returns the next part of the copy that `ROWS` has made on the same connection."""
@@ -165,7 +167,7 @@ def _size_of(block: EntryBlock) -> int:
 
 
 def _parts_of(machine: Any, max_bytes: float) -> list[bytes] | None:
-    """Return the rows of an application as encoded maps; None if they exceed `max_bytes`.
+    """Return all rows of a state in encoded parts for sending; None if they exceed `max_bytes`.
 
     If `max_bytes` is finite, the rows of idempotency keys are left out.
     """

@@ -22,7 +22,9 @@ from dengine_sm.storage._store import engine_errors
 from dengine_sm.storage.engine import View
 
 _MOST_ENTRIES = 256
-"""A state that lags the log by more entries than this counts as no longer in use by the node."""
+"""The most log entries that a query applies on top of the stored rows. If the rows lag further
+behind the log, the node is assumed to have stopped updating them.
+"""
 
 
 class LogTail(Protocol):
@@ -68,7 +70,9 @@ class TailedState(ReadableState):
         self._tail: LogTail | None = None
         self._ahead: list[EntryBlock] = []
         self._patch: tuple[int, int, Changes] = (0, 0, {})
-        """The last result of `_changes`: two log indexes, and the row changes between them."""
+        """A cache of the row changes in the log entries that the node has not stored yet, as `(log
+        index of the stored rows, last log index, changes)`.
+        """
 
     def errors(self, action: str) -> AbstractContextManager[None]:
         """Return a context manager that turns the engine's exceptions into storage errors."""

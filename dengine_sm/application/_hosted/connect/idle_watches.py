@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
 
 _MOST_ROWS = 1000
-"""A watch that has read more rows than this checks them itself, so that it delays no other watch.
+"""The most rows that the shared thread checks for one watch after a commit. A watch whose query has
+read more rows checks them for changes itself, so that it delays no other watch.
 """
 
 
@@ -75,7 +76,11 @@ class IdleWatches:
     def _keep_unchanged(
         self, local: LocalReader, due: dict[Future[None], ReadSet]
     ) -> dict[Future[None], tuple[ReadSet, Future[None]]]:
-        """Return those watches of `due` whose rows are unchanged, each with the next commit."""
+        """After a commit, return the watches of `due` that can keep waiting.
+
+        These are the watches whose queries have read no changed row. Each comes with the rows that
+        it has read, and a future of the next commit.
+        """
 
         def unchanged(state: ReadableState) -> list[Future[None]]:
             with closing(state.view()) as view, state.errors("read"):

@@ -8,28 +8,34 @@ from collections.abc import Mapping
 from dengine_sm.application._containers import layout
 
 _PREFIX_AT = 24
-"""The offset of the prefix of a container's rows in its header, which begins with three numbers."""
+"""A container's header row has three 8-byte numbers, and then the key prefix of its items' rows.
+This is the offset of that prefix.
+"""
 
 
 class KeyRows:
     """Recognizes the rows that hold the idempotency keys of one state.
 
-    It learns their prefix from the header row of their container, so it has to see the rows in key
-    order, or one whole write at a time.
+    These rows share a key prefix, which is stored in the header row of the dict of idempotency
+    keys. The header therefore has to be seen first: pass the rows in key order, or pass all rows of
+    a write together.
     """
 
     def __init__(self) -> None:
         self._prefix = b""
 
     def has(self, key: bytes, row: bytes | None) -> bool:
-        """Tell whether a row holds an idempotency key, or is the header of their container."""
+        """Tell whether a row is an item or the header of the stored dict of idempotency keys."""
         if key == layout.IDEMPOTENCY_KEYS:
             self._prefix = (row or b"")[_PREFIX_AT:]
             return True
         return bool(self._prefix) and key.startswith(self._prefix)
 
     def values_beside(self, keys: list[bytes], values: list[bytes]) -> list[bytes]:
-        """Return the values of a block of rows in key order, without the idempotency keys."""
+        """Return `values` without the rows that store idempotency keys.
+
+        `keys` has the row key of each value, and must be sorted.
+        """
         at = bisect_left(keys, header := layout.IDEMPOTENCY_KEYS)
         if keys[at : at + 1] == [header]:
             self.has(header, values[at])

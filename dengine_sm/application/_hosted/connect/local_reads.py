@@ -126,17 +126,19 @@ class LocalReader:
         self._barriers = self._link or self._follower
         self._lock = threading.RLock()
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
-        """Where queries get the state: its owner, and a function that returns the present state.
+        """Where queries get the state, as a pair; None while no state is open.
 
-        The owner is the application of this process's node, or `SharedRows`, or None for a read
-        cache.
+        The first item holds the rows: the application of this process's node, or `SharedRows`, or
+        None for a read cache. The second is a function that returns the present state.
         """
         self.shared: SharedRows | None = None
         self.state: ReadableState | None = None
         """The state on which the last query has run, or None after `release`."""
         self._has_shared = False
         self.running: dict[object, None] = {}
-        """The ids of the threads that run a query, and a token for each async query."""
+        """The queries that are running now, as the keys of a dict. A blocking query is listed by
+        its thread's id, and an async query by a unique object.
+        """
         self._retry_s = 0.0
         self._warning, self._is_warned = ReadCacheWarning(directory.path), False
         self._commit: Future[None] | None = None

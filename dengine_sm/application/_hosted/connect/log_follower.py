@@ -199,7 +199,10 @@ class LogFollower:
     async def _check_header(
         self, store: LogStore, retry: RetryPolicy, published: list[Published]
     ) -> None:
-        """Refuse the log of another application, and an empty log that a seed is about to fill."""
+        """Refuse a shared log that belongs to another application, or that has no data yet.
+
+        A log has no data while `dengine-sm cluster seed` or a first start has yet to fill it.
+        """
 
         def read(after: Place) -> Awaitable[Sequence[Record]]:
             return retry.call("read the log", partial(store.read, after))

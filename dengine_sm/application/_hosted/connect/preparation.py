@@ -50,7 +50,10 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class Preparation:
-    """Checks this process's deploy before one takeover; it implements `DeployCheck`.
+    """Checks the stored rows against this process's code, before it becomes the primary worker.
+
+    The present primary worker keeps serving meanwhile. The class implements `DeployCheck`, and each
+    takeover uses a new instance.
 
     From `begin` until `end`, it holds a file lock that keeps other processes from checking too.
 
@@ -107,9 +110,10 @@ class Preparation:
                 os.utime(self._lock.fileno())
 
     def is_worth_waiting_for(self) -> bool:
-        """Tell whether the node's start should wait for a deploy's check, in any process.
+        """Tell whether to delay starting the node, because a process is still checking a deploy.
 
-        The election asks this when there is no primary worker.
+        The election asks this when there is no primary worker. The process that checks may be this
+        one or another.
         """
         if self._task is None:
             return not self._take_turn()
@@ -204,12 +208,18 @@ class Preparation:
         self._progress(field, checked, rows)
 
     def _stop_following(self) -> None:
-        """Make the check's own reader stop asking the primary worker, so this round is the last."""
+        """Stop fetching changes from the primary worker, so that the deploy's check can end.
+
+        This affects only a reader that the check has opened for itself, not the connection's.
+        """
         if self._reader is not None:
             self._reader.stop_waiting()
 
     def head_start(self) -> HeadStart | None:
-        """Return the result of a successful check, unless the data directory was replaced since."""
+        """Return the work of the deploy's check, from which this process's node can start.
+
+        The result is None if the check has failed, or if the data directory was replaced since.
+        """
         with suppress(OSError):
             if self._lock and os.path.samestat(os.fstat(self._lock.fileno()), self._path.stat()):
                 return None if self._refusal else self._head_start

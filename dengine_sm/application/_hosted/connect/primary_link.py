@@ -40,10 +40,11 @@ class PrimaryLink:
         self._barrier_s = -math.inf
         """The monotonic time at which the latest completed read barrier began."""
         self._wanted = self._reached = object()
-        """Two tokens, which differ while the connection may have seen a later state than
-        `position`.
+        """Two marker objects that tell whether `position` may be out of date: it may if they
+        differ.
 
-        `invalidate` replaces `_wanted`, and `refresh` copies it to `_reached`.
+        `invalidate` replaces `_wanted`, as after a command. `refresh` copies it to `_reached` when
+        it has asked the node for its position.
         """
         self._watched_index = -1
         self._is_closed = False
@@ -167,7 +168,10 @@ class PrimaryLink:
 
 
 def _exchange(client: CommandClient, kind: Request, number: float, timeout_s: float) -> Any:
-    """Make one attempt at a request; raise `NotLocalError` if no feed has received it."""
+    """Send one request to the primary worker's feed socket, and return the decoded answer.
+
+    There is no retry. It raises `NotLocalError` if the request was not received.
+    """
     answer = client.send(encode((kind.value, number)), timeout_s)
     if answer is None:
         raise NotLocalError

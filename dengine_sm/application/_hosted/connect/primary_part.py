@@ -41,7 +41,11 @@ class MachinePrimaryPart:
         return NodeBuilder(config).state_machine(self._machine)
 
     def sockets(self, directory: Directory) -> Sockets:
-        """Return the command socket, and a feed unless other processes can read the log's files."""
+        """Return the sockets on which the primary worker serves the other workers.
+
+        One takes their calls. If they cannot read the log from files, a second socket, the feed,
+        sends them the log entries for their local queries.
+        """
         if directory.has_own_log:
             return Sockets({directory.command_socket: CallServer})
         feed = partial(FeedServer, recent=(recent := RecentEntries()))
@@ -62,6 +66,6 @@ class MachinePrimaryPart:
         return Preparation(self._machine, self._worker, self._reader)
 
     def head_start(self) -> HeadStart | None:
-        """Return the check of the deploy that local queries have made, if any."""
+        """Return a head start for the node, if local queries have already dry-run the deploy."""
         state = self._reader.state if self._reader else None
         return None if state is None else HeadStart.of_queries(state)

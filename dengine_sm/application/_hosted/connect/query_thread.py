@@ -71,7 +71,10 @@ class QueryThread:
             transport.resume_reading()
 
     def hang_up(self) -> None:
-        """End the connection, which the thread's descriptor would keep open."""
+        """Shut the socket down, which disconnects the caller.
+
+        Closing the transport is not enough, because the thread has its own file descriptor.
+        """
         with self._lock, suppress(OSError):
             if self._socket is not None:
                 self._socket.shutdown(socket.SHUT_RDWR)

@@ -44,7 +44,9 @@ _LOADS = 3
 """How often a load is tried, because the node may delete a snapshot or purge the log meanwhile."""
 _RACES = (PurgedError, SnapshotError, StorageError)
 _MEASURED_SHARE = 0.25
-"""A snapshot below this share of the read cache's size limit is loaded without being measured."""
+"""A snapshot whose size is below this fraction of the read cache's limit is assumed to fit. A
+larger one is read once before it is loaded, to estimate the memory that its rows need.
+"""
 
 _Loaded: TypeAlias = tuple[Application, LogTail | None]
 

@@ -80,9 +80,10 @@ def open_readonly(
 
 
 def _watch(shared: SharedRows, views: ref[_Views]) -> None:
-    """In a thread, close the shared rows once their connection is dropped or a purge deletes them.
+    """Close a read-only connection's storage files when it is dropped, or a purge deletes them.
 
-    Until then, it also closes each view during which the files have grown too much.
+    This runs in a thread. Until then, it also closes any query's view if the files have grown too
+    much while that view was open.
     """
     while (present := views()) is not None:
         present.limit_growth()
@@ -99,7 +100,11 @@ def _watch(shared: SharedRows, views: ref[_Views]) -> None:
 
 
 class _Views:
-    """Opens views of `SharedRows`, and tracks them so that `limit_growth` can close them."""
+    """Opens read views of the storage files for queries, and tracks the open views.
+
+    An open view keeps the engine from reusing space, so `limit_growth` closes a view if the files
+    grow too much.
+    """
 
     def __init__(self, shared: SharedRows) -> None:
         self._shared = shared
@@ -123,7 +128,10 @@ class _Views:
 
 
 class _RevocableView(ClosableView):
-    """A view that is closed once the files have grown too much, even while its query sleeps."""
+    """A query's view of the storage files, which another thread can close at any time.
+
+    An open view keeps the engine from reusing space, so it is closed if the files grow too much.
+    """
 
     first_bytes: int | None = None
     """The size of the state's files when `limit_growth` first saw this view."""

@@ -25,18 +25,20 @@ from dengine_sm.node._session import NOT_OPENED
 from dengine_sm.server._calls import InvalidRequestError
 
 Pending = deque[asyncio.Future[ApplyResult]]
-"""The submitted commands of one batch whose outcomes the sender has not got yet, in order."""
+"""The futures of submitted commands whose outcomes have not been returned to the sender yet, in the
+order of submission.
+"""
 
 
 class MachineSender(Sender):
     """A `Sender` for the encoded commands of a `Machine`."""
 
     socket_prefix = b"\xffE2 batch"
-    """The first bytes of a batch on the command socket; they begin like an entry that only nodes
-    may write.
+    """The bytes that mark a message to the primary worker as a batch of commands.
 
-    A primary worker up to 0.7.0 knows no batches, and so answers that nothing has run. The commands
-    then go to that worker over gRPC.
+    They begin like a log entry that only nodes may write. A primary worker up to 0.7.0, which knows
+    no batches, therefore answers that nothing has run. The commands then go to that worker over
+    gRPC.
     """
 
     def __init__(self, client: Client, election: ElectionLoop | None) -> None:
@@ -46,7 +48,10 @@ class MachineSender(Sender):
         self.overlaps_batches = election is None
 
     def route(self, calls: Sequence[Call]) -> Node | None:
-        """Find the node as a `Sender` does, and ask to take over if the commands need this code."""
+        """Return the node if it runs in this process; None if the commands must be sent to it.
+
+        If the commands need this process's code, this also asks to become the primary worker.
+        """
         node = super().route(calls)
         if (worker := self.worker) is None:
             return None
@@ -65,9 +70,10 @@ class MachineSender(Sender):
         return node
 
     def may_send_directly(self, primary: CodeFingerprint) -> bool:
-        """Tell whether a command may skip `route`, because the election need not hear of it.
+        """Tell whether a command may go straight to the primary worker, without `route`.
 
-        That is so after this process's first command, unless its code still awaits a deploy.
+        `route` reports commands to the election of the primary worker. The election needs that only
+        for this process's first command, and while this process's code awaits a deploy.
         """
         assert self.worker is not None
         gives_way = self.worker.own.code.gives_way == GivesWay.AWAITS_DEPLOY
@@ -84,7 +90,7 @@ class MachineSender(Sender):
         ]
 
     def commit_here(self, node: Node, commands: Sequence[bytes]) -> Awaitable[Outcomes]:
-        """Do what `send` does, in this process's node."""
+        """Commit commands on the node in this process; return their outcomes as `send` does."""
         return commit_in_parts(node, commands, self._pending)
 
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
@@ -92,9 +98,10 @@ class MachineSender(Sender):
 
 
 async def commit_in_parts(node: Node, commands: Sequence[bytes], pending: Pending) -> Outcomes:
-    """Submit commands, and return the outcomes that are there once the first command has ended.
+    """Submit commands, wait for the oldest pending one, and return the outcomes known by then.
 
-    The other commands stay in `pending`, for a call without commands. A wrong command fails alone.
+    The outcomes are in order. The remaining commands stay in `pending`; call this again with no
+    commands to get their outcomes. An invalid command does not make the others fail.
     """
     for command in commands:
         try:

@@ -46,7 +46,9 @@ class SharedRows:
         self._record = os.fspath(data_dir / "STATE")
         self._is_in_use = is_in_use
         self._confirmed: tuple[int, int] | None = None
-        """The inode and change time of the file `STATE` when it was last found to name this state.
+        """The inode and change time of the file `STATE`, which names the storage folder that the
+        node uses. They are from the last time that it named this reader's folder. While they stay
+        the same, `is_current` need not read the file.
         """
 
     def close(self) -> None:

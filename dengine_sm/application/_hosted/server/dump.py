@@ -25,7 +25,7 @@ _POLL_S = 0.05
 
 
 async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
-    """Yield the dump of the fields whose names have a prefix, in pieces of any length."""
+    """Stream the fields whose names begin with `prefix` as JSON lines; a piece may end mid-line."""
     directory, has_ended = node.config.node.data_dir, threading.Event()
     with storage_errors(directory, "write a dump"):
         spool = TemporaryFile(dir=directory)  # noqa: SIM115 - closed below
