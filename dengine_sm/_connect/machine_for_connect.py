@@ -49,9 +49,11 @@ class Settings:
 
 
 class Connectable(Protocol):
-    """A machine for `connect`: what `__hosted__` of its class returns, or a `CustomMachine`.
+    """The interface through which `connect` uses a state machine of either kind.
 
-    Two `Connectable` objects are equal if they have the same class and options.
+    A `Machine` class returns its `Connectable` from `__hosted__()`. A custom state machine is
+    wrapped in a `CustomMachine`. Two `Connectable` objects are equal if they have the same class
+    and options.
     """
 
     @property

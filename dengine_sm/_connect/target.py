@@ -73,7 +73,10 @@ class Directory:
 
     config: NodeConfig
     is_configured: bool
-    """False if the caller gave only the path, so that the directory keeps its storage backend."""
+    """Whether the caller has given a configuration, a log's URL or `backend=`, and not only a path.
+
+    With only a path, a `Machine` runs on the storage backend that the directory already has.
+    """
     at: Moment | None = None
     """The point in time that a read-only connection shows in place of the present."""
     history: HistorySection | None = None
@@ -82,13 +85,19 @@ class Directory:
     """The argument `host=` of `connect`: True for the service, False for a client, None to infer.
     """
     is_served: bool = attrs.field(default=False, kw_only=True)
-    """Whether the service has called `serve()`, so that no deploy waits for a command."""
+    """Whether this process has called `serve()`.
+
+    Its code is then deployed at once. Otherwise a deploy may wait for the first command.
+    """
     clock: Clock = attrs.field(default=SystemClock(), kw_only=True)
     """The clock of the directory's node and of local queries; a test may move it."""
     is_temporary: bool = False
     """True for a client on a URL: its temporary node deploys nothing and runs no jobs."""
     read_backup: Location | None = None
-    """The continuous backup that a read-only connection reads; `path` then only names it."""
+    """The continuous backup that a read-only connection reads instead of a directory, or None.
+
+    If this is set, `path` holds only the backup's name, and is no real data directory.
+    """
     written: Mapping[str, str] = attrs.field(factory=dict, kw_only=True, eq=False)
     """For each configuration key that an argument of `connect` has set, that argument.
 
@@ -106,7 +115,11 @@ class Directory:
         return attrs.evolve(self, config=config, written={**self.written, **written})
 
     def with_host(self, host: bool | None) -> Directory:
-        """Return a copy with `host=` applied; a client on a URL gets a temporary node."""
+        """Return a copy with the argument `host=` of `connect` applied.
+
+        With `host=False` on the URL of a shared log, the copy is set up for a temporary node,
+        because the service may run only on other hosts.
+        """
         if host is not False or not is_cache(config := self.config):
             return attrs.evolve(self, host=host)
         # The service may run only on other computers, and opens no port, so a client needs a node
@@ -349,7 +362,9 @@ def _configured(config: NodeConfig) -> Directory:
 def history_in(config: NodeConfig) -> HistorySection | None:
     """Return the retention that a configuration asks for, if any.
 
-    `config show` writes both limits as 0 into every file. That must not delete any history.
+    A `[history]` section with both `max_age_s = 0` and `max_bytes = 0` asks for none.
+    `dengine-sm config show` writes those defaults into every file, and they must not delete stored
+    history.
     """
     history = config.history
     return history if any(attrs.astuple(history)) or history.max_age_s is ONE_LIMIT else None

@@ -30,7 +30,11 @@ _WATCH_PAUSE_S = 0.1
 
 
 class Router:
-    """The background half of an open connection; a subclass adds the queries of its machine."""
+    """Takes a connection's calls to the node, wherever that runs now, in the background thread.
+
+    The router also starts and stops the election and the queue of commands. Each kind of machine
+    has a subclass, which adds its queries.
+    """
 
     def __init__(self, sender: Sender) -> None:
         self.client, self.election, self.worker = sender.client, sender.election, sender.worker

@@ -17,10 +17,11 @@ class SelfCallError(ClientError, RuntimeError):
 
 
 def own_worker(directory: Directory | None) -> WorkerState | None:
-    """Return the worker of a directory, if the calling thread runs one of that worker's machines.
+    """Return this process's worker for a directory, if the caller runs in its machine's thread.
 
-    A machine in a trial run counts too, because a `load` that passes its trial must also work when
-    the node starts.
+    Such a caller is the state machine's own code, so a call to the directory's node would wait for
+    itself. The machine that the loader tests before the start counts too, because a `load` that
+    passes that test must also work when the node starts.
     """
     worker: WorkerState | None = current.owner
     if worker is None or directory is None:

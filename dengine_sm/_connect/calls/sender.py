@@ -35,7 +35,11 @@ class Sender(ABC):
     overlaps_batches = False
     """Whether the next batch is sent while an earlier batch still waits for its outcomes."""
     uses_sessions_here = False
-    """Whether commands need a session even if this process runs the node."""
+    """Whether commands are sent in a session even if this process runs the node.
+
+    A session lets the node recognize a command that is sent again, so that it runs only once. A
+    custom state machine on a shared log sets this.
+    """
 
     def __init__(self, client: Client, election: ElectionLoop | None) -> None:
         self.client, self.election = client, election
@@ -68,10 +72,10 @@ class Sender(ABC):
         """
 
     async def send(self, node: Node | None, commands: Sequence[bytes]) -> Outcomes:
-        """Make one attempt to commit commands in `node`, or in another process if it is None.
+        """Make one attempt to commit commands in `node`; if that is None, in another process.
 
-        For a `Machine`, this may return the outcomes of only the first commands. A call without
-        commands then returns the next outcomes, or none if the connection was lost.
+        For a `Machine`, the result may cover only the first commands. To get the next outcomes,
+        call `send` again with no commands. An empty result then means that the connection was lost.
         """
         if node is not None:
             return await self.commit_here(node, commands)
@@ -85,7 +89,7 @@ class Sender(ABC):
 
     @abstractmethod
     def commit_here(self, node: Node, commands: Sequence[bytes]) -> Awaitable[Outcomes]:
-        """Do what `send` does, in this process's node."""
+        """Make one attempt to commit commands in the node that this process runs."""
 
     @abstractmethod
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:

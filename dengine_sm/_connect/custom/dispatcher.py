@@ -28,13 +28,15 @@ _FINAL = (bytes, QueryError)
 class CustomDispatcher(Dispatcher):
     """Sends a custom machine's queries from the caller's thread to the node or primary worker.
 
-    A query that gets no answer in that way is repeated by the router.
+    That direct route skips the connection's background thread. If it gives no answer, the router
+    repeats the query in the background thread.
 
     Args:
         router: a router that is not started yet.
-        max_staleness_s: for how long after a read barrier further queries may skip theirs. Such a
-            query still sees the connection's earlier calls: either the same node has answered those
-            calls, or a new node has caught up with the log at its start.
+        max_staleness_s: for how long queries may skip the read barrier after one query has passed
+            it. The barrier is the round trip that lets the node catch up with a shared log. A query
+            that skips it still sees this connection's earlier calls: either the same node has
+            answered them, or a new node has caught up at its start.
     """
 
     router: CustomRouter
@@ -88,7 +90,11 @@ class CustomDispatcher(Dispatcher):
         return self._answer_of(outcome, may_be_stale, began_s)
 
     def _answer_of(self, outcome: bytes | QueryError, may_be_stale: bool, began_s: float) -> bytes:
-        """Return a query's answer or raise its error, and note when its read barrier began."""
+        """Return a query's answer, or raise its error.
+
+        If the query was linearizable, this also records when it began. Further queries may be stale
+        for `max_staleness_s` after that time.
+        """
         # No lock is needed: if an older time overwrites a newer one, that only costs a barrier.
         if not may_be_stale and began_s > self._barrier_s:
             self._barrier_s = began_s
@@ -99,11 +105,12 @@ class CustomDispatcher(Dispatcher):
     def _begin(
         self, query: bytes, may_be_stale: bool, new_waiter: Callable[[], W]
     ) -> W | CommandClient | None:
-        """Choose the route of a query.
+        """Choose how a query reaches the node, and begin it if this process runs the node.
 
         Returns:
-            A waiter if this process's node has begun the query, which the caller removes from
-            `_asking`; a socket for `_ask_primary`; or None, which leaves the query to the router.
+            If this process runs the node, a waiter that gets the answer; the caller has to remove
+            it from `_asking`. If the query may go straight to the primary worker, a socket to that
+            worker. Otherwise None, and the caller hands the query to the router.
         """
         if node := self.worker and self.worker.node:
             waiter = new_waiter()

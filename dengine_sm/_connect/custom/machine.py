@@ -98,7 +98,10 @@ class CustomMachine:
         return Sockets({directory.command_socket: CustomServer})
 
     def has_plugin(self, source: MachineSource) -> bool:
-        """Tell whether the machine keeps its state in files, which a forked child cannot reopen."""
+        """Tell whether the machine keeps its state in a database, such as RocksDB.
+
+        If the process forks while that database is open, the child cannot open it again.
+        """
         return ON in source.name or source.survives is not Survives.NOTHING
 
     def is_deployed(self, node: Node) -> bool:

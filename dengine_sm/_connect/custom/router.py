@@ -23,7 +23,10 @@ class CustomRouter(Router):
         super().__init__(sender)
         self._sender = sender
         self.asked_primary: CodeFingerprint | None = None
-        """The primary worker to which the election last allowed this process to send a query."""
+        """The code of the primary worker to which this router last forwarded a query.
+
+        The election has accepted that worker for queries, so further queries go straight to it.
+        """
         self._accepting_primary: CodeFingerprint | None = None
         """The last primary worker with another version that has accepted this process's version.
 

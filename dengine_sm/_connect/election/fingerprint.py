@@ -45,10 +45,14 @@ class Description:
     marks: dict[str, str] = attrs.field(factory=dict)
     """Extra items for `CodeFingerprint.modules`, such as a custom machine's `snapshot_format`."""
     options: str = attrs.field(default="", repr=False)
-    """The machine's options as text. They are compared, but the configuration's repr omits them."""
+    """The machine's options as text, so that two processes can tell whether their options differ.
+
+    Processes compare the `repr` of their configurations, which leaves these options out.
+    """
     query_advice: str = ""
-    """The advice at the end of the warning that a primary worker with other code runs this
-    process's queries.
+    """A remedy, such as "connect with local_queries=True", that is appended to a warning.
+
+    The warning says that this process's queries run in a primary worker with other code.
     """
 
 
@@ -60,7 +64,10 @@ class GivesWay(IntEnum):
 
     NO = 0
     OUTDATED = 1
-    """The process runs an earlier release after a rollback. It can still serve every call."""
+    """The process has older code than the stored schema, as after a rollback of the application.
+
+    Its code can still serve every call.
+    """
     AWAITS_DEPLOY = 2
     """The process's code is not deployed yet, and cannot serve every call until it is."""
 
@@ -120,9 +127,10 @@ class CodeFingerprint:
         return self.is_edit_of(other) or self.settings not in ("", other.settings)
 
     def is_newer_than(self, other: CodeFingerprint) -> bool:
-        """Tell whether this code ranks above `other`, by rules 2 to 5 of `supersedes`.
+        """Tell whether this code counts as newer than `other`, whoever has sent commands.
 
-        That is usually so if it has a higher version, or if it differs and was loaded later.
+        Code is usually newer if it has a higher version, or if it differs and was loaded later.
+        Rules 2 to 5 of `supersedes` give the details.
         """
         if self.gives_way != other.gives_way:
             return self.gives_way < other.gives_way and self.is_edit_of(other)
@@ -164,7 +172,10 @@ class CodeFingerprint:
         return self._schema() != other._schema()
 
     def digest(self) -> str:
-        """Return a digest of the code that is the same for all runs of a notebook's cell."""
+        """Return one digest of this process's loaded modules and of its schema.
+
+        Unlike `modules`, the digest stays the same when a notebook's cell defines the class again.
+        """
         modules = self.modules | {CLASS: self._schema()}
         return loaded_code.digest(repr(sorted(modules.items())).encode())
 

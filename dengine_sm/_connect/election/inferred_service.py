@@ -54,7 +54,10 @@ class Process:
     """Whether the process has called `serve()`, or has `host=True`."""
     has_commanded: bool = False
     has_served: bool = False
-    """Whether the process has ever been the only live service. Other processes cannot see this."""
+    """Whether this process has at some time been the service with no other service process live.
+
+    The flag is kept only in this process's memory, so it is always False for other processes.
+    """
 
 
 class ServiceRank(IntEnum):
@@ -65,29 +68,35 @@ class ServiceRank(IntEnum):
 
     READER = 0
     SUCCESSOR = 1
-    """The process runs the service's program, but not the deployed code.
+    """The process runs what may be the service's script, but its code is not deployed.
 
-    It holds up deploys, but runs no timers or tasks.
+    It may be the service's next release, so a deploy of other code has to take it into account. It
+    runs no timers or tasks.
     """
     SERVICE = 2
 
 
 @attrs.frozen
 class Service:
-    """The row `SERVICE` of the state, which records the service's code and programs."""
+    """The stored record of which code is deployed, and which programs belong to the service.
+
+    It is the row `SERVICE` of a `Machine`'s state. With it, a process that has not called `serve()`
+    finds out whether it counts as the service. A program is known by the name of its script.
+    """
 
     code: dict[str, str] = attrs.field(factory=dict)
     """The digests of the deployed code's modules; empty if no code is recorded."""
     node: str = ""
-    """The name of the node that has recorded the deployed code.
+    """The name of the node that has stored its code in this record as the deployed code.
 
-    Once that node has stopped, another node of the service records its own code.
+    Once that node has stopped, another node of the service may store its own code instead.
     """
     programs: list[str] = attrs.field(factory=list)
     is_declared: bool = False
-    """Whether the service has called `serve()`, or has `host=True`.
+    """Whether a process has declared itself the service, by `serve()` or by `host=True`.
 
-    A further program is then recorded only if it sends a command.
+    After that, the program of an undeclared process is added to `programs` only if that process
+    sends a command.
     """
 
     @classmethod
@@ -123,7 +132,11 @@ class Service:
         return attrs.evolve(self, code=self.code | process.code, node=node)
 
     def with_program_of(self, process: Process) -> Service:
-        """Return a copy of this record that accounts for the program of a service process."""
+        """Return a copy of this record, updated for a process that counts as the service.
+
+        Usually, the process's program is added to `programs`. If the process has called `serve()`
+        or has `host=True`, `is_declared` is set instead.
+        """
         # A declared service declares itself at each start, so its program is not listed. An
         # undeclared process of the same program must not count as the service.
         if process.is_declared:

@@ -17,7 +17,11 @@ MAIN = ("__main__", "__mp_main__")
 CLASS = "<class>"
 """The key under which the result of `digests_of` has the digest of the schema."""
 METHODS = "<methods>"
-"""The key under which the result of `digests_of` names the methods and their classes."""
+"""A special key among the modules' digests that `digests_of` returns.
+
+Its value lists the machine's classes, commands and queries, so that processes notice a subclass
+that adds or overrides methods.
+"""
 
 
 def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) -> dict[str, str]:

@@ -73,9 +73,10 @@ _AFTER_FAILURE_MS = _CHECK_SOCKETS_MS = 1000
 _HANDOVER_MS = 3000
 """How long the next worker may take to lock the directory, after the primary worker has left."""
 _OWN_TRY_MS = 1000
-"""For this long at the end of its wait for another worker, a process tries the lock itself.
+"""How long before `serve()` would give up that a process stops waiting for another worker.
 
-Its `serve()` is then still waiting, and so succeeds even if the other worker never takes over.
+The process uses the remaining time to try the directory's lock itself. So `serve()` succeeds even
+if the other worker never starts the node.
 """
 
 logger = logging.getLogger("dengine_sm.connect")
@@ -91,18 +92,25 @@ class ElectionLoop:
         self.failures, self._processes = StartFailures(worker), LiveProcesses(worker)
         self._runner = NodeRunner(worker, part, self._processes)
         self._is_outdated = False
-        """Whether the last primary worker had a higher version, and has deployed it by starting."""
+        """Whether the last primary worker ran a higher version of a custom machine than this
+        process.
+
+        That version is then deployed, so this process starts no node while a process with a higher
+        version is live.
+        """
         self._is_undeployed = worker.directory.is_served
         """Whether this process has called `serve()`, and that call still waits for its deploy.
 
         The wait ends when this process starts the node, or accepts another primary worker.
         """
         self._challenged_ns = 0
-        """A time since boot that is set when this process challenges the primary worker; else 0.
+        """A time since boot that is set when this process asks the primary worker to step down;
+        else 0.
 
-        In a rollback, this process does not start the node if a worker with the same code has
-        already deployed that code and handed the node back. After a challenge, only a worker that
-        began to serve after this time counts for that rule, or the challenge would be in vain.
+        It matters only in a rollback. There, one worker deploys the older code, and hands the node
+        back to the newer code. The other workers with the older code see that, and start no node.
+        This process ignores such a worker unless it called `serve()` after this time. Otherwise the
+        primary worker would have stepped down for nothing.
         """
         self._is_closing = False
         self._must_save = False
@@ -111,11 +119,12 @@ class ElectionLoop:
         It had left that snapshot to the waiting workers, but none of them has taken over.
         """
         self._defers_until_ms = worker.clock.boot_ms() + _HANDOVER_MS
-        """Until this time, a new process lets certain other workers take the lock first.
+        """Until this time since boot, a newly started process may let another worker start the
+        node.
 
-        It waits for a worker with a lower version of a custom machine, which has to save its state
-        before the upgrade. In a rollback, it also waits for a worker of the withdrawn release. The
-        time is reset to 0 once this process has connected to a primary worker.
+        There are two cases. A worker with a lower version of a custom machine has to save its state
+        before the upgrade. In a rollback, a worker with the newer code would get the node back
+        anyway. The time is reset to 0 once this process has connected to a primary worker.
         """
         self._attempt: asyncio.Task[None] | None = None
         """The task of `_compete`, which lasts while this process runs the node or stands by."""
@@ -201,7 +210,11 @@ class ElectionLoop:
         self._rescheduled.set()
 
     async def _compete(self) -> None:
-        """Stand by or run the node once, until that ends, and then schedule the next attempt."""
+        """Make one attempt in the election, and schedule the next attempt when it has ended.
+
+        If there is a primary worker, this process stays connected to it until that connection ends.
+        Otherwise this process tries to start the node, and runs it until it stops.
+        """
         worker, pause_ms, awaits_restore = self.worker, _RETRY_MS, False
         try:
             # Connecting to a primary worker comes before trying the lock. The kernel ends that
@@ -237,7 +250,8 @@ class ElectionLoop:
     def _is_being_restored(self) -> bool:
         """Tell whether the process that holds the lock is restoring the directory from a backup.
 
-        That may take long, because it may wait for another instance to hand the backup over.
+        A restore may take long: with `auto_restore`, it may have to wait until the service's
+        previous instance has stopped writing to that backup.
         """
         directory = self.worker.directory
         return directory.config.backup.auto_restore and DataDirectory(directory.path).is_unfilled()
@@ -408,9 +422,9 @@ class ElectionLoop:
     def _awaits_other_worker(self) -> bool:
         """Tell whether this process should wait for another worker instead of starting the node.
 
-        It waits for a worker that holds the directory's lock. In a rollback, it also waits briefly
-        for a worker of the withdrawn release, to which it would hand the node back right after its
-        start.
+        This process waits while another worker holds the directory's lock. In a rollback, it also
+        waits briefly for a worker that still has the newer code, because it would hand the node to
+        that worker right after its own start.
         """
         worker = self.worker
         # This is checked first, because the start of the lock's holder may end by handing the node
@@ -426,7 +440,10 @@ class ElectionLoop:
         return worker.clock.boot_ms() < worker.expects_primary_until_ms - _OWN_TRY_MS
 
     def _expect_deferred_to(self) -> None:
-        """Keep `serve()` from timing out while this process lets another worker start first."""
+        """Extend the wait of `serve()`, because this process lets another worker start the node.
+
+        Without that, `serve()` could time out before this process has tried a start of its own.
+        """
         worker = self.worker
         worker.expects_primary_until_ms = max(
             worker.expects_primary_until_ms, self._defers_until_ms + _OWN_TRY_MS
@@ -484,9 +501,9 @@ class ElectionLoop:
     def _waiting_workers(self) -> list[bool]:
         """Tell, for each worker that could run the node next, whether it has the same code.
 
-        The stopping node leaves its last snapshot to these workers only if there are any, and all
-        have the same code. If this process only steps down, its successor counts as having other
-        code.
+        A custom machine's node normally takes a snapshot when it stops. It leaves that to the next
+        worker if the list is not empty and all True. If this process steps down without closing,
+        the result is `[False]`: its successor is assumed to have other code.
         """
         if not self._is_closing:
             return [False]

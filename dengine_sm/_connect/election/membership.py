@@ -52,9 +52,10 @@ class Member(NamedTuple):
     schedules: dict[str, str] | None = None
     history: list[Any] | None = None
     described: list[Any] | None = None
-    """The `code`, `programs` and `is_declared` of the `Process`, and whether it is daemonic.
+    """The list `[code, programs, is_declared, is_daemonic]` that describes the member's process.
 
-    This is None for a process of 0.4.0 or earlier.
+    The first three items are the fields of `Process`. The last tells whether it is a daemonic
+    process. The list is None for a process of 0.4.0 or earlier.
     """
 
     @property
@@ -177,9 +178,11 @@ class Membership:
         return found
 
     def waiting_workers(self) -> list[bool]:
-        """Tell, for each other live worker, whether it could take the snapshot for this process.
+        """Tell, for each other live worker, whether this process could leave its snapshot to it.
 
-        A worker can if it has the same code, and is not a daemonic process. Clients are left out.
+        A custom machine's node takes a snapshot when it stops, unless the next primary worker can
+        do that later. A worker can if it has the same code, and is not a daemonic process. Clients
+        are left out.
         """
         return [
             one.code == self._code
@@ -215,8 +218,9 @@ class Membership:
     def kept_schedules(self, stored: dict[str, str]) -> set[str]:
         """Name the stored schedules that this process must neither remove nor edit.
 
-        It removes no schedule that a live process may declare, and edits no schedule that a newer
-        process has set.
+        `stored` has the schedules in effect, by name. A schedule that this process's class lacks is
+        kept if another live process may still declare it. A schedule is also kept if a newer live
+        process declares it exactly as it is stored.
         """
         kept, ended = set[str](), stored.keys() - self._schedules.keys()
         for one in self._counting():

@@ -100,7 +100,8 @@ class Others(Protocol):
 class Happened(StrEnum):
     """An event of the election that carries no data.
 
-    The node of a `Machine` reports the last seven members by their values, through `deploys_on`.
+    The members from `STARTED_OUTDATED` on are about deploys. The node of a `Machine` reports them
+    as strings, such as "timer_due", to `LiveProcesses.deploys_on`.
     """
 
     NODE_STARTING = auto()
@@ -109,7 +110,10 @@ class Happened(StrEnum):
     CHALLENGED = auto()
     """A standby worker has asked this process, which is the primary worker, to step down."""
     OUTRANKED = auto()
-    """This process runs the node and is not the service, but another worker is or can become it."""
+    """This process runs the node, but another live worker has a higher service rank.
+
+    For example, a script that only reads runs the node, and then the service starts.
+    """
     PRIMARY_LOST = auto()
     """This process's connection to the primary worker has ended."""
     NODE_FREE = auto()
@@ -117,7 +121,10 @@ class Happened(StrEnum):
     COMMAND_CALLED = auto()
     QUERY_FORWARDED = auto()
     PRIMARY_ANSWERS = auto()
-    """The primary worker gets a query of this process, or inherits one from its predecessor."""
+    """A query of this process goes to the primary worker, which is another process.
+
+    This is also reported when a new primary worker takes over while such a query or watch is open.
+    """
     OWN_CODE_NEEDED = auto()
     """A call needs this process's code.
 
@@ -134,11 +141,15 @@ class Happened(StrEnum):
     DEPLOY_NEEDED = auto()
     """This code cannot run a command or a timer correctly without a deploy."""
     TIMER_DUE = auto()
-    """No command has asked for the deploy, but a timer is due or this code has a new schedule."""
-    LOSS_POSSIBLE = auto()
-    """The node asks whether a deploy that no command has requested may also lose something.
+    """This code is not deployed yet, and a timer is due or the code declares a new schedule.
 
-    The deploy could drop data, begin a new version, or remove a schedule with a missed run.
+    The node asks whether that is reason enough to deploy, without waiting for a command.
+    """
+    LOSS_POSSIBLE = auto()
+    """The node is about to deploy for a timer or a schedule, and asks whether it may lose data.
+
+    Such a deploy could drop data, begin a new version, or remove a schedule with a missed run. That
+    is allowed only if a live process with this schema has sent a command.
     """
 
 
@@ -150,10 +161,11 @@ class PrimaryMet:
     must_deploy: bool = False
     """Whether a call of `serve()` in this process waits for its deploy."""
     gave_way_ns: int = 0
-    """In a rollback, when another worker with this process's code called `serve()`; else 0.
+    """The time since boot at which another worker rolled back to this process's code; else 0.
 
-    That worker has deployed the code, and has handed the node back to the withdrawn release. If
-    several live workers have done so, this is the latest of their times.
+    That worker has deployed the older code by calling `serve()`, and has then handed the node back
+    to a worker with the newer code. If several live workers have done so, this is the latest of
+    their times.
     """
 
 
@@ -176,7 +188,11 @@ class RetentionCompared:
     """The event that this process has compared its declared retention with the stored one."""
 
     is_settled: bool
-    """Whether the stored retention equals that of this process, or that of a newer live process."""
+    """Whether this process has no reason to store the history's retention that it declares.
+
+    That is so if the stored retention is the same, or is the one that a newer live process
+    declares.
+    """
     is_longer: bool
     is_deploying: bool = False
     """Whether commands are deploying this process's code."""
@@ -205,7 +221,7 @@ class Action(Enum):
     DEPLOY = auto()
     STORE_RETENTION = auto()
     WARN = auto()
-    """Log that other code runs this process's queries."""
+    """Log a warning that this process's queries run in a primary worker with other code."""
     COMPETE = auto()
     """Try to take the directory's lock at once."""
     DEFER = auto()
@@ -325,9 +341,10 @@ def _set_retention(own: Candidate, others: Others, event: RetentionCompared) -> 
 
 
 def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
-    """Record why this process's code ranks below other code, or that it no longer does.
+    """Record a reason for this process to leave the node to other code, and step down if need be.
 
-    If there is a reason, and a live process has another schema, this process steps down for it.
+    This process steps down if a live process has another schema. The reason `GivesWay.NO` clears an
+    earlier reason, and never makes it step down.
     """
     if own.is_starting and (own.insists or reason == own.code.gives_way):
         return own, Action.NOTHING  # otherwise the workers might hand the node on forever
@@ -340,7 +357,8 @@ def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
 def _insist(own: Candidate) -> Decision:
     """Ask to become the primary worker, because a call needs this process's code.
 
-    This applies even if this process has stepped down earlier, because its code awaited a deploy.
+    This process may have left the node to other code earlier, because its own code was not deployed
+    yet. It now asks for the node all the same.
     """
     if own.primary is not None and own.code.gives_way == GivesWay.AWAITS_DEPLOY:
         code = attrs.evolve(own.code, gives_way=GivesWay.NO)
@@ -349,10 +367,10 @@ def _insist(own: Candidate) -> Decision:
 
 
 def _claim(own: Candidate) -> Decision:
-    """Stop counting this process as one that only reads, which lets it take the node over.
+    """Mark this process as one that sends commands; only such a process may take the node over.
 
-    If that may change who should run the node, the process reconnects to the primary worker, so
-    that their code is compared again.
+    If the mark may change who should run the node, this process reconnects to the primary worker,
+    so that the two compare their code again.
     """
     own = attrs.evolve(own, code=attrs.evolve(own.code, has_commanded=True))
     if own.primary is not None and (own.has_other_code or own.code.supersedes(own.primary)):

@@ -36,13 +36,20 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class DeployCheck(Protocol):
-    """Checks this process's deploy before it replaces a primary worker with another schema."""
+    """Tests in the background whether this process's schema can be deployed on the stored data.
+
+    The check runs before this process replaces a primary worker that has another schema. That
+    worker serves meanwhile, so code that cannot be deployed interrupts nothing.
+    """
 
     is_done: bool
 
     @property
     def has_plugin_open(self) -> bool:
-        """Whether the check may have files of a storage library open."""
+        """Whether this check may have a backend's database open, such as RocksDB.
+
+        A child that is forked meanwhile cannot open that database again.
+        """
 
     def begin(
         self, builder: Callable[[], NodeBuilder], on_done: Callable[[Exception | None], None]
@@ -61,7 +68,10 @@ class DeployCheck(Protocol):
         """
 
     def head_start(self) -> HeadStart | None:
-        """Return the result of the check, which spares the node's start that work; or None."""
+        """Return this check's copy of the state and its result; None if it has none to offer.
+
+        This process's node reuses both when it starts, instead of repeating the work.
+        """
 
     def end(self) -> None:
         """Abandon the check, or free its result, and let another process check its deploy."""
@@ -124,7 +134,8 @@ class WorkerState:
         self.met: CodeFingerprint | None = None
         """The code of the primary worker to which this process is connected.
 
-        Unlike `own.primary`, it is also set while this process wants to replace that worker.
+        It is set even while this process wants to replace that worker, and so sends it no calls. In
+        that case, `own.primary` is None.
         """
         self.preparation: DeployCheck | None = None
         """The check of this process's deploy, while it wants to replace code with another schema.
@@ -142,7 +153,8 @@ class WorkerState:
     def other_primary(self) -> CodeFingerprint | None:
         """The code of the primary worker, if that is another process.
 
-        Unlike `own.primary`, it is also known while this process checks its deploy to take over.
+        It is known even while this process prepares to replace that worker, by checking its own
+        deploy. In that case, `own.primary` is None.
         """
         return self.own.primary or (self.met if self.preparation else None)
 
@@ -196,10 +208,11 @@ class WorkerState:
         self.expects_primary_until_ms = math.inf
 
     def note_deploy(self) -> None:
-        """After `serve()` has deployed this code, tell the other workers if it is a rollback.
+        """If this process's `serve()` was a rollback, leave a note for the other workers.
 
-        In a rollback, this process leaves the node to the withdrawn release. The note keeps the
-        other workers with this code from each taking the node over, only to hand it back.
+        After deploying the older code, this process hands the node back to a worker that still has
+        the newer code. The note keeps the other workers with the older code from each taking the
+        node over, only to hand it back. If this is no rollback, an earlier note is removed.
         """
         if self.own.code.is_served and self.own.code.gives_way == GivesWay.OUTDATED:
             self.gave_way.show(self.own.code.to_json())
@@ -207,9 +220,10 @@ class WorkerState:
             self.gave_way.clear()
 
     def gave_way_ns(self) -> int:
-        """In a rollback, return when a live worker with this code last called `serve()`.
+        """Return when a live worker last rolled back to this process's code; 0 if none has.
 
-        Only a worker counts that has left the node to the withdrawn release. Without one, return 0.
+        Such a worker has called `serve()`, and has then left the node to a worker with the newer
+        code. The result is the time of that call, since boot.
         """
         noted, own = map(CodeFingerprint.from_json, self.gave_way.shown()), self.own.code
         return max((one.loaded_ns for one in noted if not own.differs_from(one)), default=0)
@@ -222,7 +236,10 @@ class WorkerState:
             self.offer_retention()
 
     def offer_retention(self, *, is_deploying: bool = False) -> None:
-        """Store the retention that this process declares, if the election allows that now."""
+        """Store this process's `history=` setting in the directory, if the election's rules allow.
+
+        A setting that keeps less history deletes data, so it waits for a command or a deploy.
+        """
         if (own := self.directory.history) is None or self.own.has_set_retention:
             return
         stored = self.directory.stored_history()

@@ -53,4 +53,8 @@ class PrimaryPart(Protocol):
         """Return a new check of this code's deploy; None if the machine takes over without one."""
 
     def head_start(self) -> HeadStart | None:
-        """Return the check of the deploy that local queries have made, for the node to reuse."""
+        """Return work that this process's local queries have done and its node can reuse, or None.
+
+        To answer queries with code that is not deployed yet, the process has checked that code's
+        deploy on a copy of the state.
+        """

@@ -219,7 +219,11 @@ class NodeRunner:
         limit.reschedule(0)
 
     def _head_start(self) -> HeadStart | None:
-        """Return the head start from the check of this process's deploy, or from local queries."""
+        """Return the work that this process has already done for its node's start, or None.
+
+        The work is a copy of the state, and a check of the deploy on that copy. It was done either
+        to prepare a takeover, or to answer local queries.
+        """
         preparation = self._worker.preparation
         prepared = preparation.head_start() if preparation else None
         self._worker.end_preparation()
@@ -258,11 +262,15 @@ class NodeRunner:
         self._sockets = {path: _identity(path) for path in paths}
 
     def _pass_on_replay(self, node: Node) -> None:
-        """Tell a custom machine's node how far the first worker with this code replayed the log.
+        """Lower a new node's `replayed_to` to that of the last primary worker with the same code.
 
-        On a shared log, a node may skip its last snapshot if it has replayed commands that other
-        code may have acknowledged. A worker that takes over from the same code replays that code's
-        commands, which must not count, or the last worker of this host would leave no snapshot.
+        This concerns only a custom machine on a shared log. `replayed_to` is the log index up to
+        which other code may have acknowledged the commands. A node that has replayed such commands
+        may skip the snapshot at its stop.
+
+        After a takeover from the same code, the replayed commands are that code's own. If they
+        counted, the last worker of this host would leave no snapshot. So each primary worker passes
+        the index on to the next in a file.
         """
         core, path = core_of(node), self._directory.socket.with_name("replayed")
         if core.shared is not None and (last := core.last_snapshot) is not None:

@@ -21,9 +21,10 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class LiveProcesses:
-    """Tells this process's node about the other live processes, and the election its events.
+    """The link between this process's node and the election of the primary worker.
 
-    It implements `Processes` for each node that one connection runs.
+    Through it, the node learns which other processes are live, and asks the election whether to
+    deploy. It implements `Processes` for each node that one connection runs.
     """
 
     def __init__(self, worker: WorkerState) -> None:
@@ -48,7 +49,11 @@ class LiveProcesses:
         return deploys
 
     def note_claim(self, rank: ServiceRank, service: Service, is_alone: bool) -> None:
-        """Note this process's service rank, and step down if another process has a higher one."""
+        """Take this process's service rank from its node; step down if another's rank is higher.
+
+        `service` is the state's record of the service. `is_alone` says that no other live process
+        is the service.
+        """
         worker = self._worker
         self._membership.service = service
         if rank is ServiceRank.SERVICE and is_alone:

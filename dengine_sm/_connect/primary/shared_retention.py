@@ -23,9 +23,9 @@ _POLL_S = _LAST_TRY_S = 1.0
 
 
 class SharedRetention:
-    """Copies each change of the retention from the cache directory to the shared log, or back.
+    """Keeps the history's retention setting equal in a shared log and in its local cache directory.
 
-    It polls both for the duration of an `async with` block.
+    During an `async with` block, it polls both places, and copies a change in either to the other.
     """
 
     def __init__(self, directory: Directory, log: ClusterLog) -> None:

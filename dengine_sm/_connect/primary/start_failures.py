@@ -54,9 +54,11 @@ class StartFailures:
         self.cache_faults = 0
 
     def excuse(self, error: Exception) -> bool:
-        """Tell whether to retry a failed start silently, because its cache may have been deleted.
+        """Tell whether to retry a failed start of the node without reporting its error.
 
-        Only a few failures in a row are excused. After False, calls raise the error.
+        The data directory of a shared log's URL is only a cache, and may be deleted during a start.
+        A failure that this could explain is retried, but only a few times in a row. After False,
+        the connection's calls raise the error.
         """
         is_excused = self.cache_faults < _CACHE_FAULTS and self._may_be_wiped(error)
         self.cache_faults += is_excused
@@ -80,12 +82,13 @@ class StartFailures:
         )
 
     def explain_lasting_failure(self, is_known: bool) -> None:
-        """Raise a `ClientError` in place of a failed start's own error, if that would mislead.
+        """Raise a `ClientError` for a call, if a failed start's own error would mislead.
 
-        This applies only to a lasting failure, which each further start would repeat.
+        This applies only to a lasting failure, which each further start would repeat. For example,
+        an exception from the machine's `load` would seem to come from the call itself.
 
-        Its cause may still be removed, so this method also allows another start from time to time.
-        `is_known` says that the call which needs the node has certainly not run.
+        Someone may remove the failure's cause, so this method also allows another start from time
+        to time. `is_known` says that the call has certainly not run.
         """
         worker = self._worker
         if (error := worker.own.failure) is None or not self.is_lasting(error):
@@ -121,7 +124,10 @@ def is_machines_own(error: Exception) -> bool:
 
 
 def not_deployed(own: str, deployed: str) -> ConfigError:
-    """Return the error of a client whose version the service does not have."""
+    """Return the error for a client whose custom machine has a version that is not deployed.
+
+    `own` is the client's `snapshot_format`, and `deployed` is the one that the service runs.
+    """
     return ConfigError(
         f"the service runs {deployed!r}, and could misread a command of {own!r}; deploy that "
         "version first: only a process that calls serve() does that, and a client deploys nothing"
@@ -129,7 +135,11 @@ def not_deployed(own: str, deployed: str) -> ConfigError:
 
 
 def other_version(own: str, deployed: str) -> DEngineError:
-    """Return the error for a process whose version a strict service has refused a session."""
+    """Return the error for a process whose commands a strict custom machine has refused.
+
+    The process has the version `own`, and the service runs `deployed`. The error says which of the
+    two has to be upgraded.
+    """
     if is_older(own, deployed):
         return UpgradeRequiredError(
             f"the service runs {deployed!r}, and takes no command of {own!r}: this process needs "
