@@ -152,16 +152,20 @@ def begin_query(
 
 
 def loads_verified_copy(machine: object) -> bool:
-    """Tell whether a machine copies a snapshot's one file, and compares the checksum, by itself."""
+    """Tell whether a machine verifies a snapshot's checksum itself when it loads the snapshot.
+
+    An `Adapter` does: it copies the saved file, verifies the copy, and passes that to `load`. The
+    node then need not verify the snapshot first.
+    """
     install = getattr(attribute(machine, "apply_snapshot_from_file"), "__func__", None)
     return install is Adapter.apply_snapshot_from_file
 
 
 async def run_in_thread(handle_query: Any, read: Callable[[], T]) -> T:
-    """Run `read` in the thread of a machine for which `has_thread(handle_query)` is true.
+    """Run `read` in the thread of a four-method machine, and await its result.
 
-    If the caller is cancelled, a read that has not begun is skipped, and a running read is not
-    awaited.
+    `handle_query` is the bound method of that machine's `Adapter`; see `has_thread`. If the caller
+    is cancelled, a read that has not begun is skipped, and a running read is not awaited.
     """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[T] = loop.create_future()
@@ -175,5 +179,9 @@ async def run_in_thread(handle_query: Any, read: Callable[[], T]) -> T:
 
 
 def has_thread(handle_query: object) -> bool:
-    """Tell whether a `handle_query` is the adapter's, which only waits for the machine's thread."""
+    """Tell whether a machine's bound `handle_query` method is the one that `Adapter` defines.
+
+    That method only passes the query to the machine's own thread, and waits. So a caller may queue
+    the query there directly, with `begin_query`.
+    """
     return getattr(handle_query, "__func__", None) is Adapter.handle_query

@@ -47,7 +47,11 @@ def outline_of(machine: object, directory: Path) -> dict[str, object]:
 
 
 def differences(saved: dict[str, object], machine: object) -> list[str]:
-    """Return the attributes in a result of `outline_of` that a machine lacks or has changed."""
+    """Return the names of the attributes that a machine has not restored in `load`.
+
+    `saved` is what `outline_of` returned at `save`: each attribute's value, or a container's
+    length.
+    """
     found = []
     for name, expected in saved.items():
         try:

@@ -42,10 +42,14 @@ def construct(factory: Any, directory: Path, *options: object) -> StateMachine:
 
 
 def adapter_of(machine: Any) -> Any:
-    """Return the adapter of a `SimpleStateMachine`, and any other `StateMachine` as it is.
+    """Return the object that a node calls in order to run a machine.
+
+    For a `SimpleStateMachine`, that is its `Adapter`. Any other `StateMachine` is returned as it
+    is.
 
     Raises:
-        PluginError: it is a plain object, whose empty state a node could not create again.
+        PluginError: the machine is a four-method object that the program has built itself. A node
+            needs the class, to create the empty state at each start.
     """
     if runner := RUNNERS.get(id(machine)):
         return SubclassAdapter(runner)
@@ -80,9 +84,10 @@ def entry_that_raised(machine: Any, error: BaseException) -> Entry | None:
 
 
 def read_as_author(read: Callable[[Any], Any], machine: Any) -> Any:
-    """Call `read` with the object that holds a machine's state, and return the result.
+    """Return `read(obj)`, where `obj` is the user's own object behind a machine's adapter.
 
-    For a `PlainAdapter`, the call runs in the machine's thread.
+    A machine without an adapter is passed as it is. For a `PlainAdapter`, `read` runs in the
+    machine's thread.
     """
     # The read methods of a `SimpleStateMachine` switch to the machine's thread by themselves.
     if isinstance(machine, PlainAdapter):
@@ -91,7 +96,10 @@ def read_as_author(read: Callable[[Any], Any], machine: Any) -> Any:
 
 
 def is_plain_object(machine: object) -> bool:
-    """Tell whether an object has the four methods, and is no wrapper of a whole `StateMachine`."""
+    """Tell whether an object is a `PlainStateMachine`, with `apply`, `query`, `save` and `load`.
+
+    An object that also has `apply_chunk` and `last_applied` is a whole `StateMachine` instead.
+    """
     has_twenty = hasattr(machine, "apply_chunk") and hasattr(machine, "last_applied")
     return not has_twenty and is_plain(type(machine))
 

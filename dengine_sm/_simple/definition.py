@@ -16,7 +16,11 @@ SURVIVES_NOTHING = "survives: expected none, because every start rebuilds the st
 
 
 def method_findings(cls: type, stubs: type) -> list[str]:
-    """Return the mistakes in a class's four methods; one inherited from `stubs` is missing."""
+    """Return a message for each mistake in a class's `apply`, `query`, `save` and `load`.
+
+    `stubs` is the base class that has only placeholders for them. A method that is inherited from
+    it is reported as missing.
+    """
     findings = []
     for name, argument in METHODS.items():
         method, expected = getattr(cls, name, None), f"expected def {name}(self, {argument})"

@@ -20,7 +20,10 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 def warn_of_lost_class(machine: type, method: str, error: Rejected) -> None:
-    """Log a warning the first time that `apply` or `query` raises a class of the user's own."""
+    """Warn, once for each class, that a custom machine has raised its own subclass of `Rejected`.
+
+    Callers get only the text of the rejection, so they cannot catch it by that subclass.
+    """
     cls = type(error)
     if cls.__module__.partition(".")[0] == "dengine_sm" or cls in _WARNED:
         return

@@ -37,10 +37,11 @@ thread.
 _COROUTINES = {"apply_chunk", "generate_snapshot_data", "apply_snapshot_from_file"}
 _UNMISTAKABLE = {*_COROUTINES, "settings_command", "limit_answers", "destroy_state"}
 _DISPENSABLE = {*_REQUIRED, "prepare"}
-"""The methods of the contract for which the node does not need a subclass's version.
+"""The names of the contract's methods, such as `flush`, that a node can run without overrides.
 
-An unmarked method with such a name counts as the author's own, unless the name is also in `_READS`
-or `_UNMISTAKABLE`.
+If a `SimpleStateMachine` subclass defines one without `@override` or a call of `super()`, the node
+takes it for an unrelated method of the author's, and does not call it. The names in `_READS` and
+`_UNMISTAKABLE` are exceptions.
 """
 _WARNING = (
     "%s.%s has the name of a method of the contract. The node takes it for the machine's own, and "
@@ -48,11 +49,13 @@ _WARNING = (
     "on Python 3.11) if the node should call it"
 )
 _NO_ANSWER = {"next_deadline": None, "times": (0, 0)}
-"""The fallback results of two methods that a node calls by itself whenever a machine has them.
+"""The results that a node gets if a subclass's `next_deadline` or `times` fails.
 
-The node gets the fallback if the method turns out to be the author's own.
+A node calls these optional methods whenever a machine has them, but the author may have used the
+name for something else. Such a method may raise, or return the wrong type.
 
-`users` has no fallback, because after an error in it a server must not go on without a login.
+The optional method `users` has no such result, because after an error in it a server must not go on
+without a login.
 """
 _MISTAKEN = (
     "%s.%s has the name of a method of the contract, so the node calls it, but it %s. The node "
@@ -82,10 +85,12 @@ class _NoDirectoryError(TypeError, AttributeError):
 
 
 class _SharedName:
-    """A descriptor for a name that both the contract and a `SimpleStateMachine` subclass may use.
+    """A descriptor that lets one attribute name mean different things to a machine and to its node.
 
-    It replaces the subclass's attribute. The machine's own code gets the author's value through
-    `__get__`, and the node gets the contract's through `of_node`.
+    For example, a `SimpleStateMachine` subclass may define `flush` for its own use, although the
+    `StateMachine` contract has a `flush` too. This descriptor replaces that attribute in the
+    subclass. The machine's code gets the author's method through `__get__`, and the node gets the
+    contract's method through `of_node`.
 
     Args:
         cls: the subclass.
@@ -98,7 +103,9 @@ class _SharedName:
         self.own = vars(cls).get(name, _MISSING)
         first = next(filter(_is_defined, (_defined_in(one, name) for one in cls.__mro__)), None)
         self._storage: Any = first if inspect.isdatadescriptor(first) else None
-        """The author's slot or property that stores the attribute; None if the class has neither.
+        """The slot or property that the user's class defines under this name, or None.
+
+        With None, a value that is assigned to the attribute is kept in the object's `__dict__`.
         """
         self._is_inherited = _is_ours(for_node)
         self._may_be_own = (
@@ -138,7 +145,11 @@ class _SharedName:
         return _bound(self.own, machine, owner)
 
     def of_node(self, adapter: SubclassAdapter) -> Any:
-        """Return the attribute that the node gets under this name; the author's may differ."""
+        """Return what the node gets when it looks this attribute up on the machine's adapter.
+
+        That is a test's patch, a deliberate override, or the contract's default. It is not a method
+        that the author has given the same name for another purpose.
+        """
         name, cls, machine, runner = self._name, self._for_node, adapter.author, adapter.runner
         if name in runner.patches:
             return runner.patches[name]
@@ -196,9 +207,10 @@ class SubclassAdapter(Adapter):
 
 
 class _Overridable:
-    """A descriptor that looks an `Adapter` member up as `SubclassAdapter.__getattr__` does.
+    """A descriptor that lets a user's subclass, or a test's patch, replace a member of `Adapter`.
 
-    The author's subclass or a test's patch may have replaced the member.
+    Without it, Python would find the member that `SubclassAdapter` inherits, and would never ask
+    `SubclassAdapter.__getattr__` for the replacement.
     """
 
     def __init__(self, name: str) -> None:
@@ -217,9 +229,10 @@ for _name in (*_REQUIRED, "handle_query", *DECLARATIONS):
 
 
 def share_names(machine: object, names: Iterable[str] = ()) -> None:
-    """Put a `_SharedName` into a machine's class for each name that has none yet.
+    """Keep the attributes of a machine's class apart from the contract's with the same names.
 
-    Without `names`, this covers all names of the contract that the class has.
+    Each of the `names` gets a `_SharedName` descriptor in the class, unless it has one. Without
+    `names`, this covers all names of the contract that the class has.
     """
     cls = type(machine)
     for name in sorted(names or {*_DECLARED, *_ALWAYS_SHARED, *VALUES}):
@@ -245,7 +258,11 @@ def _members(classes: Iterable[type]) -> list[tuple[str, object]]:
 
 
 def _is_for_node(machine: object, owner: type, name: str) -> bool:
-    """Tell whether a class overrides a name on purpose; warn if that is not clear."""
+    """Tell whether the method `name` of the class `owner` is meant for the node to call.
+
+    The `StateMachine` contract has that name, but the author may have used it for something else.
+    If the intent is not clear, a warning is logged.
+    """
     cls, method = type(machine), _defined_in(owner, name)
     if not (callable(method) or isinstance(method, classmethod | functools.partialmethod)):
         return False
@@ -287,18 +304,20 @@ def _knows_contract(cls: type, owner: type, used: set[str]) -> bool:
 
 
 def _is_guessed(cls: type, owner: type, name: str) -> bool:
-    """Tell whether the node takes a method for an override only because no other code calls it.
+    """Tell whether it is only a guess that a subclass's method implements the contract's method.
 
-    Such a method is not marked with `@override`, and its class shows no knowledge of the contract.
+    It is a guess if the method lacks `@override`, and nothing else in the class shows that its
+    author knows the full `StateMachine` contract. The name may then be a coincidence.
     """
     is_marked = attribute(_defined_in(owner, name), "__override__")
     return not (is_marked or _knows_contract(cls, owner, _names_used(cls, name)))
 
 
 def _answer_if_fitting(runner: Runner, name: str, method: Callable[[], Any]) -> object:
-    """Call a `next_deadline` or `times` that may be the author's own method, and return its result.
+    """Call a subclass's `next_deadline` or `times` for the node, and guard against a wrong result.
 
-    If it raises or returns a wrong type, which would stop the node, warn and return a fallback.
+    The author may have used the name for something else. If the method raises or returns a wrong
+    type, which would stop the node, this logs a warning and returns the value in `_NO_ANSWER`.
     """
     try:
         answer = method()

@@ -81,8 +81,10 @@ class Runner(ABC):
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
         self.saved: tuple[LogId, dict[str, object]] = LogId.ZERO, {}
-        """The last applied log id and the `outline_of` the author's object, as of the latest
-        `save`.
+        """The last applied log id, and a summary of the machine's attributes, at the latest `save`.
+
+        A second machine that loads the snapshot is compared with the summary, to find attributes
+        that `save` or `load` has forgotten.
         """
         self._not_state: set[str] = set()
         """The attributes that the author's object had before its start, which are not state."""
@@ -228,7 +230,10 @@ class Runner(ABC):
         return [name for name in names if name not in self._not_state]
 
     def report_differences(self, original: Runner) -> None:
-        """Warn of each attribute that differs between `original`'s `save` and this `load`."""
+        """Warn of each attribute of the machine that has not survived `save` and `load`.
+
+        `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
+        """
         for name in self.differences_from(original):
             arguments = self.cls.__name__, name, defined_at(self.machine(), "save")
             warn_once("dengine_sm.snapshots", _NOT_KEPT, *arguments, source=self.cls)

@@ -32,7 +32,10 @@ def connections_of(
 
 
 def close_all(machine: object) -> None:
-    """Close the connections of an object that no node runs."""
+    """Close the attributes of an object that are `sqlite3` connections.
+
+    This is for an object that no node runs, such as one in a unit test.
+    """
     for db in connections_of(machine, slots_of(type(machine))).values():
         db.close()
 

@@ -42,7 +42,10 @@ class SubclassRunner(Runner):
         super().__init__(type(machine), directory)
         self.machine, self._init = weakref.ref(machine), init
         self.patches: dict[str, Any] = {}
-        """The methods that a program has assigned to the machine; see `names.py`."""
+        """The functions that were assigned to the machine from outside its thread, by name.
+
+        An example is a test's `machine.flush = fake`. The node calls them in place of the methods.
+        """
         _keep(RUNNERS, machine, self)
 
     def _initialize(self) -> None:
@@ -62,9 +65,10 @@ class SubclassRunner(Runner):
 
 
 def runner_of(machine: object) -> SubclassRunner | None:
-    """Return the runner of a machine, or None.
+    """Return the `SubclassRunner` that runs a `SimpleStateMachine` object, or None.
 
-    An object without a runner, such as a copy, gets the runner in whose thread the caller runs.
+    An object may have no runner of its own, such as a copy that `apply` has made. If the caller is
+    in a machine's thread, the result is then the runner of that thread.
     """
     return RUNNERS.get(id(machine)) or next(
         (one for one in [*RUNNERS.values()] if one.thread.is_current), None
@@ -72,10 +76,10 @@ def runner_of(machine: object) -> SubclassRunner | None:
 
 
 def supplied_to(machine: object) -> dict[str, Any]:
-    """Return the `entry`, `directory` and `loaded_format` of an object without a runner.
+    """Return the dict with `entry`, `directory` and `loaded_format` of a machine that no node runs.
 
-    A unit test has set them, or they come from the original of a copy. The caller may change the
-    dict.
+    A node normally supplies these attributes. Here a unit test has set them, or they were copied
+    from another machine. The caller sets one by writing to the dict.
     """
     if id(machine) not in _SUPPLIED:
         _keep(_SUPPLIED, machine, {})
@@ -83,7 +87,11 @@ def supplied_to(machine: object) -> dict[str, Any]:
 
 
 def copy_of(machine: T, inherited: Callable[[], T] | None) -> T:
-    """Copy a machine as `copy.copy` would, together with what a node or a test has given it."""
+    """Return a shallow copy of a `SimpleStateMachine`, as `copy.copy` would.
+
+    The copy also gets the machine's `entry`, `directory` and `loaded_format`, which are stored
+    outside the object. `inherited` is the `__copy__` of a base class, if there is one.
+    """
     if inherited is not None:
         duplicate = inherited()
     else:

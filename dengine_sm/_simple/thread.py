@@ -26,15 +26,19 @@ With it, `connect` refuses a machine's call to its own node, which would wait fo
 """
 
 _BRIEF_S = 0.001
-"""How long an event loop of this package blocks for the outcome of a call before it awaits it.
+"""How long `MachineThread.run` blocks its event loop for a result, before it awaits the result.
 
-Waking an event loop from another thread costs more than most calls.
+Most calls end sooner, and waking an event loop from another thread would cost more than they do. A
+program's own event loop is never blocked.
 """
 
 
 class _Current(threading.local):
     owner: Any = None
-    """In a machine's thread, the `OWNER` at its start. No other thread inherits it."""
+    """The worker of `connect` that has started the machine whose thread this is; else None.
+
+    Unlike the context variable `OWNER`, from which it is copied, no other thread inherits it.
+    """
 
 
 current = _Current()
