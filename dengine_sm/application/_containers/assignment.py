@@ -29,8 +29,10 @@ from dengine_sm.application._types.base import NotInForceError, dict_contents
 from dengine_sm.application._types.unknown_fields import note_replaced
 
 _OWN_GENERATION = encode(1 << 62)
-"""The generation counter of a container that an assignment has replaced. It is so high that the
-rows which this container adds cannot be mistaken for rows of the state.
+"""The value from which a replaced container counts when it needs a new prefix for its rows' keys.
+
+After `self.items = {}`, a command may still hold the old container, and add to it. This value is
+far above the state's own counter, so those rows cannot be mistaken for rows of the state.
 """
 _ACCEPTED: dict[type, tuple[type, ...]] = {
     dict: (Mapping, Selection),
@@ -40,12 +42,15 @@ _ACCEPTED: dict[type, tuple[type, ...]] = {
 
 
 class Assignment:
-    """Replaces the container of a machine's field with a new, filled one, atomically.
+    """One assignment to a field that is a container, such as `self.items = {"a": 1}`.
+
+    Constructing it fills a new container and puts that into the field, atomically. As in Python,
+    code that still holds the old container keeps seeing the old items.
 
     Args:
         attributes: the `__dict__` of the machine, which has the old container.
         name: the name of the field.
-        new: a second container on the field's rows.
+        new: a new container object for the same field, which receives the items.
         value: what is assigned.
         identity_map: the machine's map of loaded mutable values.
     """
@@ -110,10 +115,11 @@ def require_unchanged(assignments: Iterable[Assignment]) -> None:
 
 
 def _note_replaced(old: Any, contents: Any) -> None:
-    """Note the stored records that an assignment replaces, by key or position, with new ones.
+    """Note which stored records an assignment to a field overwrites, by key or by position.
 
-    A record that the command has constructed would reset the fields that only newer code knows, so
-    the command fails at its end if such a value is lost.
+    A stored record may have fields that newer code has added, and that this code does not know. A
+    record that the command has constructed lacks them. If their values get lost in that way, the
+    command fails at its end.
     """
     column = old._values
     if isinstance(old, StateList):

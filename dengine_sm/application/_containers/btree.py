@@ -35,8 +35,9 @@ _number = Struct(">q").pack
 GROWS_AS_RELEASED = ContextVar("grows_as_released", default=False)
 """Whether trees grow as in release 0.3.0: entry by entry, and with full pages cut in halves.
 
-It is set where rows have to equal those of that release: while the calls or the snapshot of
-`machine NAME/1` are replayed, and while the kit compares a call with the rows in an earlier log.
+It is set where a tree's rows have to equal, byte for byte, those that 0.3.0 wrote. One case is the
+replay of a log or snapshot in the old format `machine NAME/1`. The other is the conformance kit's
+comparison of a command's rows with those in an earlier log.
 """
 
 _Page: TypeAlias = tuple[list[bytes], list[int]]
@@ -101,7 +102,10 @@ class Tree:
         _cached(row, page)
 
     def span(self) -> tuple[int, int]:
-        """Return the range of the page numbers in the keys of the tree's rows."""
+        """Return `(start, stop)` such that the tree's rows are all numbered within that range.
+
+        The range begins at -1, because the row with that number holds the next free page number.
+        """
         return _COUNT, decode_prefix(self._row(_COUNT) or b"\1")
 
     def _descend(self, entry: bytes) -> tuple[list[_Step], int, bytes, list[bytes]]:
@@ -121,10 +125,10 @@ class Tree:
             bounds, numbers = self._split(_ROOT, bounds, numbers)
 
     def _merge(self, number: int, new: list[bytes]) -> _Page:
-        """Add sorted entries to the subtree under a page.
+        """Add the sorted entries `new` to the subtree whose top page is `number`.
 
-        If the page had to be split, return the bounds and page numbers of its parts, for the parent
-        page; otherwise return two empty lists.
+        If that page had to be split, return the separator keys and the numbers of the resulting
+        pages, which the parent page has to take in. Otherwise return two empty lists.
         """
         old, (entries, children) = self._page(number)
         if not children:
@@ -152,10 +156,11 @@ class Tree:
     def _split(
         self, number: int, entries: list[bytes], children: list[int], is_appended: bool = False
     ) -> _Page:
-        """Store a page, in parts if it is too large.
+        """Store a page, or split it into several pages if it is too large.
 
         Returns:
-            The bounds and numbers of the parts, for the page above; nothing if it fits.
+            The separator keys and the numbers of the resulting pages, which the parent page has to
+            take in; two empty lists if the page was not split.
         """
         if not (cuts := _cuts(entries, children, is_appended)):
             self._store(number, (entries, children))
@@ -207,7 +212,10 @@ class Tree:
         self._store(number, (entries, children))
 
     def erase(self, entry: bytes) -> None:
-        """Remove an entry, and any bound in an inner page that still shows the entry's bytes."""
+        """Remove an entry, and leave no trace of its bytes in the tree.
+
+        A separator key in an inner page is a prefix of some entry, and `remove` may leave it there.
+        """
         self.remove(entry)
         for number, bounds, _, at in self._descend(entry)[0]:
             if at and entry.startswith(bound := bounds[at - 1]):
@@ -217,9 +225,10 @@ class Tree:
                     return
 
     def renew_bounds(self, number: int = _ROOT) -> bytes:
-        """Replace the bounds that still show bytes of removed entries, in a page's subtree.
+        """Rewrite the separator keys under a page, so that none reveals a removed entry.
 
-        The result is the least entry of that subtree.
+        A separator key in an inner page is a prefix of some entry, and may outlive that entry. The
+        result is the least entry under the page.
         """
         _, (entries, children) = self._page(number)
         if not children:
@@ -266,7 +275,12 @@ class Tree:
     def _numbers(
         self, number: int, height: int, start: bytes, stop: bytes, step: int
     ) -> Iterator[tuple[int, bool]]:
-        """Yield each leaf's number in a range, and whether all its entries are surely within it."""
+        """Yield the page number of each leaf that may have entries in `[start, stop)`, with a flag.
+
+        The flag is True if the leaf certainly has no other entries, so that they can be counted
+        without decoding it. The search begins at the page `number`, `height` levels above the
+        leaves.
+        """
         if not height:
             yield number, False
             return
@@ -321,7 +335,7 @@ def _size(leaf: bytes) -> int:
 
 
 def _runs(entries: Sequence[bytes]) -> Iterator[slice]:
-    """Cut entries into pages that have room to grow."""
+    """Split sorted entries into slices that each fill about three quarters of a new page."""
     start = size = 0
     for at, entry in enumerate(entries):
         size += len(entry) + 4

@@ -25,8 +25,10 @@ class Watch:
 
     def __init__(self, value: Any, paths: Iterable[Sequence[str]]) -> None:
         self._steps: list[tuple[Any, Any, str, Any]] = []
-        """For each step on a path: the function that reads an attribute or key, the object that has
-        it, its name, and the object that was found there.
+        """One tuple `(read, owner, name, value)` for each step from a row to an indexed field.
+
+        An index on `address.city` has two steps. A step has changed if `read(owner, name, None)` no
+        longer returns the same `value`.
         """
         self._parts = UndoLog()
         for path in paths:
@@ -45,10 +47,10 @@ class Watch:
         return bool(self._parts and self._parts.changed())
 
     def is_held(self, fewest: int) -> bool:
-        """Tell whether a command can still change an indexed field without reading the table.
+        """Tell whether the command still holds an object that lets it change an indexed field.
 
-        For that, the command needs a reference to one of the objects on the paths, or to its
-        `__dict__`, besides the references from its owner and from this watch. `fewest` is the
+        For an index on `address.city`, that is the row, its `address`, or the `__dict__` of either.
+        This is found out from reference counts, less this watch's own references. `fewest` is the
         reference count of an object that only its owner refers to.
         """
         owners = [step[1] for step in self._steps] + [one[0] for one in self._parts.values()]

@@ -50,16 +50,20 @@ T = TypeVar("T")
 
 Changes: TypeAlias = dict[bytes, bytes | None]
 Header: TypeAlias = tuple[int, int, int, bytes]
-"""The header of a container: its length, its first position, the position after its last, and the
-prefix of its rows' keys.
+"""The decoded header row of a stored dict or list: `(length, first, end, prefix)`.
+
+Each item has a numbered position in `[first, end)`, which gives the items their order. The keys of
+all the container's other rows begin with `prefix`.
 """
 
 _NUMBERS, _POSITION = Struct(">qqq"), Struct(">q")
 _pack_numbers, _place = _NUMBERS.pack, _POSITION.pack
 _EMPTY: Header = (0, 0, 0, b"")
 _GAP = b"\0"
-"""In a dict, the first byte of the row at either end of a run of deleted positions. The row at an
-occupied position begins with the length of its key's identity, which is never 0.
+"""The first byte of a row that marks either end of a run of deleted items in a dict's order.
+
+A dict keeps its order in one row for each position. The row of a live item begins with the length
+of its encoded key, which is never 0, so the two kinds of row cannot be confused.
 """
 
 
@@ -106,7 +110,10 @@ class Detached(Overlay):
         self.writes += 1
 
     def pin_base(self) -> None:
-        """Pin the state's rows as they are now, so that later changes do not reach this overlay."""
+        """Keep reading the machine's state as it is now, whatever changes there later.
+
+        The replaced container thus stays readable after its rows are deleted from the state.
+        """
         if isinstance(self._rows, Overlay):
             self._rows = self._rows.pin()  # type: ignore[assignment]  # a container never scans
 
@@ -130,7 +137,11 @@ class Container:
         self._label = UNNAMED
 
     def _move(self, rows: Overlay, identity_map: Any) -> None:
-        """Switch the container to other rows, and to another identity map if it uses one."""
+        """Make this container read and write through another overlay and identity map.
+
+        An assignment to a field does this to cut the old container off from the state, and its
+        rollback to reconnect it.
+        """
         self._rows = rows
 
     def _header(self) -> Header:
@@ -139,7 +150,8 @@ class Container:
     def _prefix(self) -> bytes:
         """Return the prefix of the keys of the container's rows.
 
-        Only that part of the header is read, so the read does not depend on the container's length.
+        Only that part of the header row is read, and not the length. A watched query runs again
+        when something that it has read changes, and adding an unrelated item should not cause that.
         """
         return self._rows.get_from(self._key, _NUMBERS.size) or b""
 
@@ -210,12 +222,16 @@ class MappingContainer(Container, MutableMapping[K, V]):
 
 @borrowing(dict, "copy", "__or__", "__ror__", "__repr__")
 class StateDict(MappingContainer[K, V]):
-    """A dict of immutable values. A loop sees the items from when it began that are still there.
+    """A dict field of a machine's state, whose values are immutable.
+
+    A loop over it visits the items that it had when the loop began, except those deleted since.
 
     Args:
-        keys: turns keys into rows.
-        compares: whether the keys have an `__eq__` of their own, so that a lookup has to try each.
-        members: the enum members that may be stored as a key in place of an equal value.
+        keys: encodes and decodes the dict's keys.
+        compares: whether the keys' class defines `__eq__`, so that a lookup has to compare the
+            given key with every stored key.
+        members: the enum members that equal a plain value, as those of an `IntEnum` do. A lookup of
+            that value also tries the member, and the reverse.
     """
 
     __slots__ = ("_compares", "_keys", "_members")
@@ -234,7 +250,10 @@ class StateDict(MappingContainer[K, V]):
         self._keys, self._compares, self._members = keys, compares, members
 
     def _identity(self, key: Any) -> bytes:
-        """Return the bytes that identify a key in its row's key; empty if it cannot be a key."""
+        """Encode a dict key as the bytes under which its item is stored; equal keys get the same.
+
+        The result is empty if the key has a type that this dict cannot store.
+        """
         if self._compares:
             key = next((one for one in self if one == key), key)
         elif self._members and not self._rows.is_replaying and (items := self._item_prefix()):
@@ -304,7 +323,11 @@ class StateDict(MappingContainer[K, V]):
         self._rows.update(self._deleting(key))
 
     def _deleting(self, key: K) -> Changes:
-        """Return the row changes that delete a key, and merge the adjacent deleted positions."""
+        """Return the row changes that delete a key, without making them.
+
+        The item's position in the dict's order is merged with the deleted positions next to it, so
+        that a loop can skip them all in one step.
+        """
         length, first, end, prefix = self._header()
         item, order = prefix + b"k" + self._identity(key), prefix + b"o"
         row = self._rows.get(item) if prefix else None
@@ -333,10 +356,11 @@ class StateDict(MappingContainer[K, V]):
         return changes
 
     def _walk(self, pinned: Pinned, step: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the row at each item's position, and the key of the row that has its value.
+        """Iterate over the items that the dict had in `pinned`, a frozen view of the state's rows.
 
-        `step` is 1 for the order of insertion, and -1 for the reverse. Items that were deleted
-        after `pinned` was made are skipped.
+        Each item gives a pair: its order row, which holds its key, and the key of the row that
+        holds its value. `step` is 1 for the order of insertion, and -1 for the reverse. Items that
+        were deleted since `pinned` was made are skipped.
         """
         _, first, end, prefix = _parse(pinned.get(self._key))
         position, order, items = first if step > 0 else end - 1, prefix + b"o", prefix + b"k"
@@ -373,7 +397,11 @@ class StateDict(MappingContainer[K, V]):
         )
 
     def _reached(self, pinned: Pinned, order_row: bytes, item: bytes) -> V:
-        """Return the value of an item in a loop as it is now, and not as it was in `pinned`."""
+        """Return the present value of the item that a loop over the dict has reached.
+
+        The loop runs over `pinned`, the rows as they were when it began. The command may have
+        assigned another value since.
+        """
         if pinned.overwritten:
             return self[self._key_in(order_row)]
         return self._value(item, self._present(self._rows.get(item)))
@@ -400,13 +428,14 @@ class StateDict(MappingContainer[K, V]):
     def _stretch(
         self, start: int, stop: int, steps: int, most: int
     ) -> tuple[list[tuple[bytes, bytes, bytes]], int | None]:
-        """Read the items at the positions `[start, stop)`, up to `steps` steps or `most` items.
+        """Read one batch of the items at the positions `[start, stop)` of the dict's order.
 
-        The position `start` may have been deleted since the caller got it.
+        The batch ends after `most` items, or after looking at `steps` positions, some of which may
+        be deleted ones. The item at `start` may have been deleted too.
 
         Returns:
-            For each item, the row at its position, the key of its value's row, and that row; and
-            the position to resume at, or None at the end.
+            A list with `(order row, key of the value's row, value's row)` for each item, and the
+            position at which the next batch begins, or None at the end.
         """
         _, first, end, prefix = self._header()
         position, stop, found = max(start, first), min(stop, end), list[Any]()
@@ -536,7 +565,11 @@ class StateSet(AbstractMutableSet[K]):
         self._items.pop(self._frozen(item) if type(item) in _SETS else item, None)
 
     def _frozen(self, item: Any) -> Any:
-        """Return the `frozenset` that Python looks up in place of a set, except in a replay."""
+        """Turn a set that is looked up in this set into a `frozenset`, as Python's own `set` does.
+
+        While commands of an old log are replayed, the item stays as it is, so that their results do
+        not change.
+        """
         return item if cast("Container", self._items)._rows.is_replaying else frozenset(item)
 
     def clear(self) -> None:
@@ -725,7 +758,10 @@ class Discarded(IntEnum):
 
 
 def discard(rows: Overlay, key: bytes, *, is_list: bool) -> None:
-    """Empty the container whose header is at `key`; `collect` deletes its rows later."""
+    """Empty a dict or list in constant time, given the key of its header row.
+
+    The rows of its items are only queued, and `collect` deletes them later.
+    """
     length, first, end, prefix = _parse(rows.get(key))
     if length:
         leave_to_collect(rows, [(prefix, first, end, Discarded(is_list))], {key: None})
@@ -734,9 +770,10 @@ def discard(rows: Overlay, key: bytes, *, is_list: bool) -> None:
 def leave_to_collect(
     rows: Overlay, spans: Iterable[tuple[bytes, int, int, Discarded]], also: Changes
 ) -> None:
-    """Queue ranges of unused rows for `collect` to delete, in one update with `also`.
+    """Queue the rows of cleared containers, so that `collect` deletes them later.
 
-    Each span has the rows' prefix, their range of positions, and the kind of their container.
+    Each span is `(prefix of the rows' keys, first position, end position, kind of
+    container)`. The row changes in `also` are made in the same atomic update.
     """
     garbage = StateList[Any](rows, GARBAGE)
     new = [PLAIN.pack([*one[:3], one[3].value]) for one in spans]
@@ -744,7 +781,10 @@ def leave_to_collect(
 
 
 def collect(rows: Overlay, most: int) -> bool:
-    """Delete the rows of about `most` items of cleared containers; tell whether more are left."""
+    """Delete some of the rows that cleared containers have left behind; tell whether more remain.
+
+    `clear()` only queues a container's rows. Each call deletes those of about `most` items.
+    """
     garbage = StateList[Any](rows, GARBAGE)
     while most > 0 and garbage:
         prefix, position, end, kind = garbage[0]
@@ -777,12 +817,15 @@ def length_in(header: bytes | None) -> int:
 
 
 def span(header: bytes | None) -> list[int]:
-    """Return the range of a container's positions, given the row of its header."""
+    """Return `[first, end]` from a container's header row: the positions that number its items."""
     return [*_parse(header)[1:3]]
 
 
 def copied(value: Any) -> Any:
-    """Return a value with plain copies in place of the state's containers, which may change."""
+    """Return a value in which each container of the state is replaced by a plain copy.
+
+    For example, a `StateDict` becomes a `dict`, which later commands cannot change.
+    """
     copy = COPIES.get(type(value))
     return value if copy is None else copy(value)
 

@@ -53,7 +53,11 @@ _QUADRATIC = (
 
 
 class Tracked:
-    """A loaded value, the row that it came from, and the function that stores it at a place."""
+    """A mutable value that a call has read or stored, and what is needed to save changes to it.
+
+    `row` is the value's stored form, and `save(place, value)` writes the value back to its
+    container.
+    """
 
     __slots__ = ("column", "contents", "row", "save", "value")
 
@@ -67,8 +71,10 @@ class Tracked:
     ) -> None:
         self.value, self.row, self.column, self.save = value, row, column, save
         self.contents = contents or (column.contents.take(value) if column.contents else None)
-        """The objects that the value held when it was equal to its row; None if comparing them
-        would not show every change.
+        """The objects directly inside the value, such as a record's fields, when tracking began.
+
+        Comparing them with the present ones finds a change without encoding the value. This is None
+        if that comparison could miss a change.
         """
 
     def has_changed(self) -> bool:
@@ -87,9 +93,10 @@ class Tracked:
 
 
 class _Call:
-    """What the identity map needs to roll back a call that another command or query has made.
+    """The undo record of a nested call, which is a command or query that another one has called.
 
-    It has the slots that the call has touched, and undo logs of their values and of its arguments.
+    `reached` has what the identity map held at each slot before the call touched it. `objects` and
+    `arguments` can undo the call's changes to those values, and to its own arguments.
     """
 
     __slots__ = ("arguments", "objects", "reached")
@@ -100,28 +107,33 @@ class _Call:
 
 
 class IdentityMap:
-    """Tracks the mutable values that one machine has loaded, to store their changes in place.
+    """Tracks the mutable values that a call has read from the state, and saves those it changes.
 
-    Like the rows, it has a savepoint for each nested call.
+    That is how `self.orders[1].paid = True` gets stored. Each nested call gets a savepoint, so that
+    its changes can be undone if it fails.
     """
 
     def __init__(self) -> None:
         self._held: dict[Slot, Tracked] = {}
         self._calls: list[_Call] = []
         self._indexed: dict[bytes, dict[Any, tuple[Watch, int] | None]] = {}
-        """For each table, the places whose values a command may change in place.
+        """For each table with indexes, the rows that the command has read and may still change.
 
-        Each place has its `Watch`, and the value of `_lookups` when it was first watched. It has
-        None instead from each read of the value until the next index lookup.
+        Such changes have to be saved before an index lookup. A row maps to None from each read
+        until the next lookup. After that, it maps to a `Watch` that notices changes, and to the
+        value of `_lookups` when the watching began.
         """
         self._lookups = self._comparisons = 0
         self._has_stored = False
         self.orders: dict[bytes, Mapping[str, Order]] = {}
-        """For each table, by the key of its field's row, the sort orders of its keys and indexes.
+        """For each table, the `Order` of its keys and of each index, by the key of its header row.
+
+        They tell which fields of a row have to be watched for changes.
         """
         self.recent: list[Slot] | None = None
-        """The places of the values that a query has loaded since the last eviction; None in a
-        command.
+        """The slots of the values that the running query has loaded lately; None in a command.
+
+        When the list is full, the values that the query no longer uses are dropped to save memory.
         """
         self.checks: list[Callable[[], None]] = []
         """The checks of unique indexes, which run when the outermost call ends."""
@@ -186,9 +198,10 @@ class IdentityMap:
         return taken
 
     def detached(self, field: bytes, held: dict[Slot, Tracked]) -> IdentityMap:
-        """Return a separate identity map for a container that an assignment has replaced.
+        """Return a separate identity map for the old container of a field that was assigned to.
 
-        `held` has the container's values, as `take_all` has returned them.
+        The command may still use the old container, but those changes must not reach the state.
+        `held` has the container's tracked values, as `take_all` has returned them.
         """
         own = IdentityMap()
         own._held, own.orders = held, self.orders
@@ -197,16 +210,19 @@ class IdentityMap:
         return own
 
     def note_indexed(self, field: bytes, place: Any) -> None:
-        """Note that a command holds a value of a table that has indexes."""
+        """Note that a command has got a row of an indexed table, and so may change that row.
+
+        The next index lookup then checks the row for changes first.
+        """
         if self.recent is None:
             self._indexed.setdefault(field, {})[place] = None
 
     def save_indexed(self, field: bytes) -> bool:
-        """Store a table's changes in place before an index is read; return whether there were any.
+        """Save the rows of a table that the command has mutated; return whether there were any.
 
-        A value stays watched while the command holds a reference to it. Finding out whether it does
-        costs more than asking the watch for changes, so that is done only after 1, 2, 4, 8 and so
-        on lookups.
+        This runs before each index lookup, so that the index is up to date. A row has to be checked
+        each time, for as long as the command holds a reference to it. Finding out whether it still
+        does is costly, so that is done only after 1, 2, 4, 8 and so on lookups.
         """
         if self.queries or not (places := self._indexed.get(field)):
             return False
@@ -262,7 +278,10 @@ class IdentityMap:
         return has_changed
 
     def flush(self, *, for_query: bool = False) -> None:
-        """Store the values that have changed, check the constraints, and empty the map."""
+        """Save the tracked values that have changed, check the unique indexes, and empty the map.
+
+        `for_query` says that a query uses the map next, so that unused values may be dropped.
+        """
         held, self._held, self._indexed = self._held, {}, {}
         self.recent, self._comparisons = [] if for_query else None, 0
         try:
@@ -282,7 +301,10 @@ class IdentityMap:
             self.checks, self._has_stored = [], False
 
     def prepare_query(self) -> None:
-        """Bring all indexes up to date before an inner query, which can store nothing."""
+        """Save the mutated rows of all indexed tables, before a command calls a query.
+
+        The query's index lookups have to see those changes, and a query cannot save them itself.
+        """
         for field in [*self._indexed]:
             self.save_indexed(field)
 
