@@ -17,7 +17,12 @@ IDENTITY_FILE = "STATE_ID"
 
 @attrs.frozen
 class Identity:
-    """The content of the file `STATE_ID`, which names a state that is stored on a server."""
+    """The content of the file `STATE_ID` in a state's directory.
+
+    A backend that keeps the state on a database server uses the random `id` to name its table or
+    key prefix there. The other fields tell who created the state, and whether the directory is a
+    copy.
+    """
 
     id: str
     backend: str

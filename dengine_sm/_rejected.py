@@ -116,7 +116,10 @@ def fields_of(rejection: Rejected) -> dict[str, Any]:
 
 
 def names_in_scope(cls: type[Rejected]) -> dict[str, Any]:
-    """Return the local names at the place where a subclass was defined."""
+    """Return the variables of the scope in which a subclass of `Rejected` was defined.
+
+    They are needed to resolve its fields' annotations, which may name a function's local classes.
+    """
     return dict(cls._names)
 
 

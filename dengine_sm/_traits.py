@@ -38,7 +38,7 @@ STRICT_CUSTOM = attrs.evolve(CUSTOM, is_strict=True)
 
 
 def traits_of(machine: object) -> Traits:
-    """Return what a machine declares, or else what earlier releases took it for."""
+    """Return a machine's `__traits__`; if it has none, guess its kind as earlier releases did."""
     declared = attribute(machine, "__traits__")
     return declared if isinstance(declared, Traits) else _released_guess(machine)
 

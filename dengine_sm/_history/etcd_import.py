@@ -71,9 +71,10 @@ def _empty_history(revision: int) -> list[Record]:
 def bump(
     source: Path, format: str, amount: int, target: Path, *, is_entry: bool = False
 ) -> SnapshotMetadata:
-    """Copy a snapshot with its revision raised, and all earlier revisions compacted.
+    """Copy a key-value snapshot into `target`, and raise the store's revision by `amount`.
 
-    With `is_entry`, the copy's log index is one higher, so no node takes the original for the copy.
+    The copy has no history of earlier revisions. With `is_entry`, its log index is one higher too,
+    so that no node mistakes the original for the copy.
 
     Raises:
         ConfigError: the snapshot has no revisions, or the new revision is too high.
@@ -99,7 +100,10 @@ def bump(
 
 
 def from_etcd(file: Path, target: Path) -> tuple[SnapshotMetadata, list[str]]:
-    """Convert a snapshot of etcd; also return what could not be taken over.
+    """Convert a snapshot file of etcd into a key-value snapshot in the directory `target`.
+
+    The result is the new snapshot's metadata, and a message for each thing that could not be
+    imported, such as passwords.
 
     Raises:
         SnapshotError: it is damaged, or has what a node cannot hold.
@@ -136,7 +140,10 @@ def _read(database: Database) -> tuple[State, dict[bytes, bytes], list[str]]:
 
 
 def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], list[Record]]:
-    """Return the newest row of each key, and the history; set the revisions of the state."""
+    """Read the keys of an etcd database; return each key's present row, and the list of changes.
+
+    This also sets `state.revision` and `state.compacted` from the revisions that it finds.
+    """
     rows: dict[bytes, bytes] = {}
     records = _empty_history(state.compacted)
     for place, value in database.bucket(b"key"):
@@ -157,7 +164,11 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
 
 
 def _add_leases(database: Database, state: State, rows: dict[bytes, bytes]) -> list[str]:
-    """Add the leases to the rows of the keys; as in etcd, their TTLs start at the restore."""
+    """Add rows for the leases of an etcd database to `rows`, and attach each lease's keys to it.
+
+    As in etcd, the TTLs start again at the restore. The result has a message for the user if some
+    keys name a lease that is missing.
+    """
     leased = [(key, lease) for key, row in rows.items() if (lease := HEADER.unpack_from(row)[3])]
     for _, value in database.bucket(b"lease"):
         message = Message(value)

@@ -44,7 +44,10 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0
 _COMPARED_SNAPSHOTS = 8
-"""How many snapshots back a divergence is looked for; a node remembers as many comparisons."""
+"""How many snapshots back the log is read to find out whether the replicas have differed.
+
+A running node remembers the same number of comparisons between replicas.
+"""
 
 
 @contextmanager
@@ -66,7 +69,10 @@ def on_servers(
 
 
 def delete_older_history(config: NodeConfig) -> None:
-    """Delete what precedes the two newest snapshots, in a store that is too full for a node."""
+    """Delete a shared log's history before its two newest snapshots, without starting a node.
+
+    `dengine-sm purge` calls this when the log's store is so full that no node can start.
+    """
     with _store_of(config, may_create=False) as (store, identity, _, loop):
         if loop.run_until_complete(store.open(identity)).text != identity:
             raise ConfigError(f"{store.name} is not the log of {config.node.data_dir}")
@@ -79,9 +85,10 @@ def delete_older_history(config: NodeConfig) -> None:
 def _store_of(
     config: NodeConfig, may_create: bool
 ) -> Iterator[tuple[LogStore, str, str, asyncio.AbstractEventLoop]]:
-    """Yield a shared log's unopened store, its identity, a stored format, and an event loop.
+    """Yield what is needed to read a shared log without a node, and close its store afterwards.
 
-    The format is the one that the data directory records, or empty.
+    The tuple has the unopened `LogStore`, the log's identity, the machine's snapshot format, and an
+    event loop for the store's calls. The format is empty unless the data directory records it.
     """
     directory = config.node.data_dir
     shared = LogAbilities(unopened_log(config, directory / "log")[0]).cluster
@@ -176,7 +183,7 @@ class OnServers:
         return bool(self._published) or any(map(_is_of_a_node, records))
 
     def reserve(self) -> None:
-        """Keep nodes out of this new log until it is seeded."""
+        """Mark this new log as being filled, so that no node starts before it has its data."""
         self._run(self._manifest.set_filling(True))
 
     def nodes(self) -> Sequence[Member]:

@@ -81,7 +81,7 @@ class Source(Protocol):
 
 
 class SupportsHoles(Protocol):
-    """A `Source` that may have lost a part of its history, and still has what follows."""
+    """A `Source` whose log may have gaps: some entries are lost, but later ones still exist."""
 
     def unbroken(self, starts: list[LogId], last: int) -> list[LogId]:
         """Return the log ids in `starts` from which the log has no gap up to the index `last`."""
@@ -101,9 +101,10 @@ class LogRange:
     oldest: LogPosition
     """The beginning of the retained history."""
     misdated: int = 0
-    """The number of entries after `last` that a range up to a time may have left out wrongly.
+    """The number of entries after `last` whose recorded times may be too late; usually 0.
 
-    It is 0 unless the entry after `last` got its time from a clock that was ahead.
+    If a clock was ahead, an entry made at 14:00 may be dated 15:00. A range that was asked to end
+    at 14:30 then leaves that entry out, and the user should be warned.
     """
     snapshot_ms: int = 0
     """The time of the snapshot's position; 0 if that is not known."""
@@ -112,7 +113,7 @@ class LogRange:
 
     @property
     def warning(self) -> str:
-        """A warning that names the commits which a wrong clock may have left out; usually empty."""
+        """A warning if a clock that was ahead may have cut this range short; else empty."""
         return (
             f"the commits at positions {self.last.index + 1} to {self.last.index + self.misdated} "
             "are left out, but some may have been made before that time: the clock was ahead. "
@@ -195,11 +196,14 @@ def first_format(source: Source) -> str:
 
 
 def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
-    """Return the number of entries after `last` if the next entry's time is too late; else 0.
+    """Return how many entries follow `last`, if a clock that was ahead dated the first; else 0.
 
-    The times of a log never go back, so a clock that was ahead misdates all entries until the real
-    time catches up. Elapsed time never runs ahead: an entry is at least as old as any later one, or
-    the present, plus the time that has elapsed between them, less 0.1% for drift.
+    The times in a log never go back, so such a clock misdates all entries until the real time
+    catches up.
+
+    Each entry also records the elapsed time, which never runs ahead. That reveals the wrong clock:
+    if a later entry is dated 15:00 and an hour has elapsed in between, the first entry cannot be
+    from after 14:00. The present time is a limit in the same way, and 0.1% is allowed for drift.
     """
     first, count, ahead_ms, now_ms = None, 0, 0, time.time_ns() // 10**6
     with _despite_damage():
@@ -270,7 +274,10 @@ def _blocks(source: Source, start: LogId, last: int) -> Iterator[EntryBlock]:
 
 @contextmanager
 def read_errors() -> Iterator[None]:
-    """Explain that a running node has purged what a reader was about to read."""
+    """Turn a `PurgedError` in the block into a `StorageError` that tells the user to try again.
+
+    A running node may delete old log entries while another process reads the history.
+    """
     try:
         yield
     except PurgedError as exc:

@@ -10,10 +10,11 @@ from dengine_sm.node._state.data_directory import DataDirectory
 
 
 def tail_of(data_dir: Path, last: LogId) -> Tail:
-    """Return a reader of a directory's log after the entry `last`, up to where workers read.
+    """Return a reader of the entries after `last` in a directory's log that queries may see.
 
-    A killed node may leave an entry after the end in SYNCED. It was not acknowledged, and may not
-    be on the disk yet, so no reader may see it until the next node has synced it.
+    The file SYNCED records where the synced part of the log ends. A killed node may leave an entry
+    after that end. The entry was not acknowledged, and may not be on the disk yet, so no reader may
+    see it until the next node has synced it.
     """
     # A node writes STATE only after it has corrected SYNCED. So SYNCED is exact if STATE shows that
     # a node has opened the directory since the last boot.

@@ -108,7 +108,10 @@ def find(kind: type[Plug], name: str) -> Plug:
 
 
 def _without_metadata(kind: type[Plug], name: str) -> list[Plug]:
-    """Find a plugin in the module `dengine_sm_NAME`; a slimmed bundle has no entry points."""
+    """Find a plugin that has no entry point, by importing the module `dengine_sm_NAME`.
+
+    A program that was bundled without its `.dist-info` directories has no entry points.
+    """
     module = f"{GROUP}_{name.replace('-', '_')}"
     if not (module.isidentifier() and find_spec(module)):
         return []
@@ -166,7 +169,10 @@ def _refuse_conflict(name: str, owners: list[str]) -> None:
 
 
 def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
-    """Import a plugin, and return what it registers of a kind for this entry point."""
+    """Import an entry point's plugin, and return its objects of one kind, such as `Backend`.
+
+    An object is left out if its name is that of another entry point.
+    """
     error = partial(BackendLoadError, name=point.name, distribution=_distribution(point))
     hook = _HOOKS[kind][0]
     where = f"plugin {point.name!r} ({_distribution(point)})"

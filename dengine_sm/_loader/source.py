@@ -19,7 +19,10 @@ from dengine_sm.contract import SnapshotMetadata, StateMachine, Survives, destro
 from dengine_sm.files import remove_directory
 
 _ANSWERS_BYTES = 64 << 20
-"""The limit for the large answers of one chunk, so that a few commands cannot exhaust the memory.
+"""The most memory that the large answers to one chunk's commands may take together.
+
+A node passes this to a machine's `limit_answers`, so that a few commands cannot exhaust the memory.
+Beyond the limit, a result keeps its outcome but has no value.
 """
 
 logger = logging.getLogger("dengine_sm.node")
@@ -36,12 +39,17 @@ class MachineSource:
     is_one_instance: bool = False
     """Whether `create` returns the same machine each time."""
     destroys: bool = False
-    """Whether the machines have `SupportsDestroy`.
+    """Whether the node calls `destroy_state` to delete a state that is stored outside its
+    directory.
 
-    It is False if the program has given an instance, because the node empties that with `reset`.
+    It is False for a machine without that method. It is also False if the program has given an
+    instance instead of a class, because the node empties an instance with `reset`.
     """
     shares_state: bool = False
-    """Whether the loader has seen two machines from `create` share state, against START-2."""
+    """Whether the loader has seen two machines from `create` share their state.
+
+    A dict in the class's body is one cause. The contract's rule START-2 forbids such sharing.
+    """
     empty_len: int | None = None
     """The `len()` of a new machine, if the loader has seen it."""
 
@@ -55,21 +63,26 @@ class MachineSource:
         return formats_of(self.sample())
 
     def for_node(self, directory: Path) -> StateMachine:
-        """Construct a machine that a node applies entries to."""
+        """Construct a machine for a node to run, with a limit on the memory for its answers."""
         machine = self.create(directory)
         if limit_answers := Capabilities.of(machine, self.name).limit_answers:
             limit_answers(_ANSWERS_BYTES)
         return machine
 
     def claim(self, directory: Path) -> None:
-        """Give a new state its identity, before anything is stored outside its directory."""
+        """Write a new `STATE_ID` into a state's directory, if the machine stores data elsewhere.
+
+        Call this before the machine starts, so that `discard` can later destroy all of that data.
+        """
         if self.destroys:
             create_identity(directory, self.name)
 
     def discard(self, directory: Path) -> None:
-        """Destroy a stopped state and remove its directory; keep it for a retry if that fails.
+        """Delete a stopped machine's state: first any data on a server, and then its directory.
 
-        A copied directory is only removed: its data on the server belongs to the original.
+        If the machine's `destroy_state` fails, the directory is kept for a retry. If the directory
+        is a copy of another one, only the directory is deleted, because the data on the server
+        belongs to the original.
         """
         identity = identity_of(directory)
         if identity and self.destroys and identity.backend == self.name:
@@ -111,7 +124,11 @@ def formats_of(machine: StateMachine) -> list[str]:
 
 
 def as_machine_sees(metadata: SnapshotMetadata) -> SnapshotMetadata:
-    """Return stored metadata with the `snapshot_format` that its machine has declared."""
+    """Return a snapshot's metadata with its format spelt as the machine's `snapshot_format`.
+
+    If a custom machine declares the name of a built-in format, the stored format has the prefix
+    "custom machine: ". The machine and its users must not see that prefix.
+    """
     return attrs.evolve(metadata, format=as_declared(metadata.format))
 
 

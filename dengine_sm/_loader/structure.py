@@ -170,7 +170,11 @@ def _located(finding: str, owner: object) -> str:
 
 
 def refuse(kind: str, name: str, findings: list[str], owner: object = None) -> None:
-    """Raise `ContractViolationError` if there are findings; say where `owner` defines each."""
+    """Raise a `ContractViolationError` that lists the findings, unless there are none.
+
+    Each finding names a member of `owner`, the checked object, and gets that member's file and
+    line.
+    """
     if findings:
         places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
         text = f"the {kind} {name!r} breaks the contract in {places}:"

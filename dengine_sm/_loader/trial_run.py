@@ -120,7 +120,10 @@ def check_machine(
 
 
 def _engine_to_check(machine: Any) -> Any:
-    """Return the storage engine of a machine, unless its class needs no check; else None."""
+    """Return a machine's storage engine; None if it has none, or the engine needs no check.
+
+    An engine's class opts out with `skips_preflight`, as the in-memory engine does.
+    """
     engine = attribute(machine, "storage_engine")
     is_engine = hasattr(engine, "max_key_bytes")  # the machine may mean something else by the name
     return engine if is_engine and not attribute(type(engine), "skips_preflight") else None
@@ -256,9 +259,10 @@ class _EngineRun(_Run):
             engine.abandon()  # `_exercise` reports what `close` raises
 
     def _leave(self, name: str) -> None:
-        """Close all engines, and delete the test rows if the machine has no `destroy_state`.
+        """Close all engines of this run, and delete the rows that it wrote in the directory `name`.
 
-        The rows could otherwise stay on a server.
+        The rows could otherwise stay on a database server. They are left alone if the machine has
+        `destroy_state`, which deletes them later.
         """
         self._when = ""
         self._close_all()
@@ -302,7 +306,10 @@ class _EngineRun(_Run):
             engine.close()
 
     def _share(self, writer: ModelledEngine) -> None:
-        """Read through a shared reader, before and after a write."""
+        """Check the engine's `open_shared_reader`, through which other processes read its data.
+
+        A view that is opened before a write must not show that write, and a later view must.
+        """
         engine, self._when = _engine_to_check(self._new_machine("first")), ""
         self._begin("shared readers")
         writer.called = engine, "open_shared_reader"
@@ -332,7 +339,11 @@ class _EngineRun(_Run):
         view.close()
 
     def _read(self, compare: Callable[..., None], *arguments: Any) -> None:
-        """Compare a read, unless a read of the same kind has failed; a failure ends nothing."""
+        """Call `compare`, which checks one of the engine's read methods, such as `get` or `scan`.
+
+        A failure becomes a finding, and the run goes on. That method is then not checked again, so
+        that one mistake is reported once.
+        """
         if compare.__qualname__ not in self._wrong:
             try:
                 with catchable():
@@ -343,7 +354,10 @@ class _EngineRun(_Run):
 
 
 class _ScenarioRun(_EngineRun):
-    """Reports the first scenario that an engine fails, with its history."""
+    """Runs the test scenarios of `storage/_scenarios.py` on an engine, until one fails.
+
+    The finding lists the calls that led to the failure.
+    """
 
     def _run(self) -> None:
         for number, (clause, scenario) in enumerate(
@@ -380,9 +394,10 @@ def _indices(results: Any) -> list[int]:
 
 
 def _share_state(used: StateMachine, new: StateMachine) -> bool:
-    """Tell whether two machines share their last applied log id, or a container for their data.
+    """Tell whether two instances of a state machine wrongly share their state.
 
-    A container counts if both machines have the same empty dict, list or set as an attribute.
+    `used` has applied entries, and `new` has not. They share state if their `last_applied()` does
+    not show that, or if both have the very same empty dict, list or set as an attribute.
     """
     pair = authors_object(used), authors_object(new)
     # A `PlainAdapter` checks the containers of its class itself.
@@ -398,7 +413,10 @@ def _share_state(used: StateMachine, new: StateMachine) -> bool:
 
 
 class _MachineRun(_Run):
-    """Applies entries without data, takes a snapshot, and installs it."""
+    """Checks a state machine's basic methods against the contract, in temporary directories.
+
+    It applies two empty entries, takes a snapshot, and installs that in a second machine.
+    """
 
     shares_state = False
     empty_len: int | None = None

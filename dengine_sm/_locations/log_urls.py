@@ -87,10 +87,11 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
 
 
 def _is_earlier_directory(data_dir: Path) -> bool:
-    """Tell whether `data_dir` is the default directory and has a local log; warn if so.
+    """Tell whether `data_dir` is the default directory and holds an embedded log; warn if so.
 
-    A file from `config show` names that directory, and may still do so after a log URL was added.
-    The node then uses a cache instead.
+    `dengine-sm config show` writes the default directory into a configuration, and a user may later
+    add a shared log's URL without removing it. The node then ignores that directory, and uses a
+    cache directory.
     """
     if data_dir != DATA_DIR or not location_text.has_own_log(data_dir):
         return False

@@ -67,7 +67,7 @@ class Location:
         return self.kind is not Kind.SERVERS and not inputs.scheme(self.text)
 
     def require_data(self) -> None:
-        """Raise `ConfigError` for a path that is missing, or is a directory of something else."""
+        """Raise `ConfigError` if this is a missing path, or a directory without a node's data."""
         if inputs.scheme(self.text) == "file" and not urlsplit(self.text).netloc:
             path = unquote(urlsplit(self.text).path)
         elif self.is_local:
@@ -143,7 +143,10 @@ def _is_continuous(path: Path) -> bool:
 
 
 def no_backup(place: object, names: Iterable[str]) -> str:
-    """Return the message for a place without data or a backup, with some of the names it has."""
+    """Return the error message for a directory or URL that holds neither data nor a backup.
+
+    `names` are the files that were found there. The message lists a few, to help spot a wrong path.
+    """
     found = ", ".join(map(repr, sorted({name.partition("/")[0] for name in names})[:4]))
     contents = f"it holds {found}" if found else "it is empty"
     return f"{place}: holds no data, and has no backup: {contents}"

@@ -58,7 +58,10 @@ class Commands:
         is_untried = self._source.is_one_instance and not (self._evaluates or self._refuses_keys)
         self._has_keys = is_builtin or declared is True or is_untried
         self._is_trusted = self._has_keys or self._evaluates
-        """Whether the machine is expected to reject unknown commands, so that they need no check.
+        """Whether clients' commands go to the machine without a check that it understands them.
+
+        That is so for a `Machine` and for a machine with key-value commands, which are expected to
+        reject a command that they do not know.
         """
         self._trial: asyncio.Future[bool] | None = None
 
@@ -75,8 +78,9 @@ class Commands:
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
         """Commit commands, which may be key-value commands or in the machine's own format.
 
-        A machine that rejected the key-value commands of the trial still gets the clients'
-        key-value commands, because it may accept other keys than the trial's.
+        Before a custom machine gets its first key-value command, a temporary instance is tested
+        with a few such commands. If it rejects them, clients' commands are still passed on, because
+        it may accept other keys than the test's.
 
         Raises:
             UnsupportedError: the machine would misunderstand a command, or has rejected them all.
@@ -112,9 +116,10 @@ class Commands:
         return UnsupportedError(f"the state machine {self._source.name!r} has no {need}")
 
     def _need(self, command: bytes) -> str:
-        """Name what a command needs and the machine may lack, such as "key-value commands".
+        """Return the feature that a command requires, if the machine is not known to have it.
 
-        Return an empty text if the command needs nothing, or the machine is known to have it.
+        The result, such as "key-value commands", completes the error "the state machine has no
+        ...". It is empty if there is no such feature.
         """
         if command == NO_USERS:  # `change_users` sends this command first
             return "" if self._has_users else "users: log in with the root_token"
@@ -130,7 +135,11 @@ class Commands:
         return ""
 
     def _is_safe(self) -> bool:
-        """Tell whether the machine either executes or rejects key-value commands."""
+        """Test on a temporary instance whether it is safe to send the machine key-value commands.
+
+        It is safe if the machine executes or rejects them. It is not if the machine raises, or
+        accepts even bytes that are no command.
+        """
         with suppress(Exception):
             return run_in_new_loop(self._try())
         self._trial = None  # the temporary directory may be full; the next command tries again
