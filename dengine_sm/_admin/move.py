@@ -29,7 +29,9 @@ from dengine_sm.node._state.data_directory import MOVED, DataDirectory, hand_to_
 from dengine_sm.snapshots import PublishedSnapshot
 
 _FADE_S = 8.0
-"""How long a move waits for a shared log's nodes to go; a stopped node is listed for less time."""
+"""How long a move waits until a shared log lists no running nodes. A node stays on that list for a
+while after it has stopped, but for less than this time.
+"""
 _FILLED = "log", "snapshots", "STATE"
 
 

@@ -60,7 +60,8 @@ class Survey:
     log: str
     """The log's problem; empty if it is sound."""
     from_log: LogId | str
-    """The last entry that the snapshots and the log reach before any damage, or why there is none.
+    """The last entry that can be recovered by loading a snapshot and replaying the undamaged log.
+    If nothing can be recovered that way, it is a text that says why.
     """
     from_state: LogId | str
     """The last entry that the stored state has applied, or why that state cannot be used."""
@@ -179,7 +180,11 @@ def _move_aside(directory: DataDirectory, published: Path, aside: Path) -> None:
 
 @contextmanager
 def scratch_for(source: MachineSource) -> Iterator[Path]:
-    """Yield a temporary directory; states in it are destroyed at the end."""
+    """Yield a temporary directory in which to run state machines of `source`.
+
+    At the end, the backend destroys their states, which also removes data that it keeps on a
+    server.
+    """
     with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
         try:
             yield Path(scratch)
@@ -233,7 +238,10 @@ def _checked_source(config: NodeConfig, machine: Any) -> MachineSource:
 async def _from_state(
     directory: DataDirectory, source: MachineSource, work: DataDirectory
 ) -> tuple[StateMachine, SessionTable]:
-    """Open the stored state; a copy of it, if `work` is another directory."""
+    """Open the state that the backend has stored in `directory`; return it with its sessions.
+
+    If `work` is another directory, the state's files are copied there, and the copy is opened.
+    """
     reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
     if reason is not None or (path := directory.state) is None:
         raise DataLossError(f"{directory.path}: the stored state cannot be used: {reason}")

@@ -53,24 +53,34 @@ _NOTHING, _REJECTION, _VALUE = range(3)
 
 @attrs.define
 class Replayed:
-    """The result of a replay. The counts are of commands, from `since` on."""
+    """The result of replaying a log with new code, and comparing its answers with recorded ones.
+
+    The counts leave out the commands before the `since` argument of `replay_answers`.
+    """
 
     replayed: int = 0
     without_value: int = 0
-    """The commands that the code has accepted without an answer; they cannot show a changed rule.
+    """The number of replayed commands that succeeded without returning a value. Comparing their
+    answers cannot reveal that the code now behaves differently.
     """
     compared: int = 0
-    """The commands with a value or a rejection whose answer is recorded."""
+    """The number of replayed commands whose value or rejection was compared with a recorded answer.
+    """
     has_compared_value: bool = False
-    """Whether a compared command was accepted; equal rejections alone show too little."""
+    """Whether at least one compared answer was a value, and not a rejection. If only rejections
+    were compared, the replay says little about whether the code behaves as before.
+    """
     difference: Told | None = None
-    """The first recorded answers that differ from the replay's; `node` is empty for a directory."""
+    """The first range of log entries whose recorded answers differ from the replayed answers, or
+    None. Its `node` names the node that recorded them, and is empty if the log is in a directory.
+    """
     next_snapshot: int = 0
     """The index of the first retained snapshot after `difference`; 0 if there is none."""
     failure: str = ""
     """A description of the exception with which the machine's code has ended the replay, if any."""
     other_version: str = ""
-    """The version that wrote the data, if the code does not have the same commands as that version.
+    """The machine's version that wrote the data, if the tested code cannot replay that version's
+    commands. Nothing was replayed in that case. Otherwise it is empty.
     """
 
 
@@ -134,7 +144,8 @@ class _Replay:
         self._skipped_to = 0
         """The log index of the last entry before `since`; later entries are compared."""
         self._compared = bytearray()
-        """For each entry from `since` on, the `_kind_of` its compared answer, or `_NOTHING`.
+        """One byte for each log entry from `since` on. It says which kind of answer was compared
+        for that entry: `_VALUE`, `_REJECTION` or `_NOTHING`.
 
         A counter would not do, because several hosts may have reported the same entry.
         """
@@ -175,7 +186,8 @@ class _Replay:
     def _first_start(self, starts: list[LogId]) -> LogId | None:
         """Return the log id of the snapshot at which the replay begins, or `ZERO` for none.
 
-        The result is None if every retained snapshot is of a version with other commands.
+        The result is None if all retained snapshots were written by versions of the machine whose
+        commands the tested code cannot replay.
         """
         if not starts:
             raise StorageError(NO_START)
@@ -240,7 +252,10 @@ class _Replay:
 
 
 def _kind_of(checksum: int) -> int:
-    """Classify an answer by its checksum: nothing to compare, a rejection, or a value."""
+    """Tell from the checksum of a command's answer whether that was a value or a rejection.
+
+    The result is `_NOTHING` for an entry without a command, or an answer without a value.
+    """
     return {NO_COMMAND: _NOTHING, NO_VALUE: _NOTHING, REJECTED: _REJECTION}.get(checksum, _VALUE)
 
 

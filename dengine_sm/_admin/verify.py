@@ -35,12 +35,16 @@ class Installer:
 
     source: MachineSource
     installed: set[int] = attrs.field(factory=set)
-    """The indexes that the installed snapshots end with."""
+    """The log index of each snapshot that the state machine has loaded successfully."""
     skipped: dict[int, str] = attrs.field(factory=dict)
-    """The formats of older snapshots that this code does not claim to read, by index."""
+    """Maps the log index of each snapshot that was not tested to its format. An older snapshot is
+    not tested if the state machine does not declare its format as readable.
+    """
 
     def install(self, snapshot: PublishedSnapshot, *, is_newest: bool = True) -> None:
-        """Install a verified snapshot, unless it is history from before a change of format.
+        """Test that the state machine can load a snapshot whose checksums were verified.
+
+        A snapshot other than the newest is skipped if the machine does not read its format.
 
         Raises:
             SnapshotError: it does not install, or that could not be tried.
@@ -162,7 +166,8 @@ class Verified:
     branch: int
     oldest: LogPosition | None = None
     last: LogPosition | None = None
-    """The end of the sound log after the newest snapshot."""
+    """The last log entry that a restore can reach from the newest snapshot without meeting damage.
+    """
     problems: list[str] = attrs.field(factory=list)
     notes: list[str] = attrs.field(factory=list)
 

@@ -25,16 +25,17 @@ LOST = (ObjectMissingError, CorruptionError)
 
 @attrs.define
 class Span:
-    """The part of one branch of a backup that belongs to the history that is being read.
+    """One branch of a backup, up to the log index at which the next branch continues it.
 
-    That is all of the branch that is read, and each ancestor up to the index where its child forks.
+    A history is a list of spans. For example, if branch 2 was restored from index 100 of branch 1,
+    its history is branch 1 up to index 100, and then all of branch 2.
     """
 
     branch: Branch
     listing: Listing
     fork: int | None
-    """The last log index of this branch that belongs to the history that is read. It is None for
-    the last branch of that history, all of which belongs to it.
+    """The log index at which the next branch of the history takes over from this branch, whose
+    later entries are ignored. It is None if this branch is the last one in the history.
     """
 
     @property
@@ -44,7 +45,10 @@ class Span:
 
     @property
     def least_end(self) -> int:
-        """The log index up to which this span must have entries, unless objects are missing."""
+        """The log index that this part of the branch is known to reach.
+
+        If a reader finds no entries up to this index, the backup has lost objects.
+        """
         if self.fork is not None:
             return self.fork
         return max(self.branch.start.index, self.listing.reach, *self.listing.ends)
@@ -68,8 +72,9 @@ class Catalog:
         self._target, self.listings = target, listings
         self._known = {} if known is None else known
         self.damaged: dict[str, str] = {}
-        """The error of each damaged branch record or snapshot for which another copy was used, by
-        the name of the damaged object.
+        """Maps the name of each damaged branch record or snapshot to its error message. It has only
+        the damage that a reader has worked around with an intact copy, so that `verify` can still
+        report it.
         """
 
     def _once(self, name: str, read: Callable[..., T], *arguments: int) -> T:
@@ -84,10 +89,11 @@ class Catalog:
         return self._once(layout.manifest_name(*at), layout.read_manifest, *at)
 
     def branch(self, number: int) -> Branch:
-        """Return the record of a listed branch; if it is lost, its copy in another object.
+        """Return the record that describes a branch, or a copy if it is missing or damaged.
 
-        Backup marks and manifests have such copies, except in `backup/1`. If only snapshots of that
-        format are left, the result is made up from the oldest of them, and has no owner.
+        Each backup mark and each snapshot's manifest holds a copy, except in the old format
+        `backup/1`. In that format, the record is rebuilt from the branch's oldest readable
+        manifest, and has no owner.
         """
         listing, name = self.listings[number], layout.branch_name(number)
         error: Exception = ObjectMissingError(f"{self._target.name}: the object {name} is missing")
@@ -119,9 +125,9 @@ class Catalog:
                 yield read()
 
     def lineage(self, number: int, *, omits_old_branches: bool = False) -> list[Span]:
-        """Return the spans of a branch and its ancestors, oldest first.
+        """Return a branch and the earlier branches whose log it continues, oldest first.
 
-        The list goes back to a gap in the log, or to an ancestor that has expired.
+        The list reaches back until there is a gap in the log, or a parent branch has been deleted.
 
         With `omits_old_branches`, the list begins with the branch that has the newest complete
         snapshot.

@@ -42,7 +42,10 @@ class Downloads:
         self._room = _KEPT_BYTES
 
     def begin(self, names: Iterable[str]) -> None:
-        """Download the next objects in background threads; `_take` retries a failed download."""
+        """Start background downloads of the first few `names`, which the caller will read next.
+
+        A failed download is ignored here, and is repeated when the caller reads that object.
+        """
         wanted = [*islice(names, AT_ONCE)]
         if len(wanted) < AT_ONCE and not self._early:
             # A few objects are not worth it, since each concurrent request may need a connection or

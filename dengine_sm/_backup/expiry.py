@@ -12,8 +12,9 @@ from dengine_sm._backup.catalog import LOST, Catalog
 from dengine_sm.backup import BackupTarget
 
 KeptCount = Callable[[Iterator[tuple[float, int]]], int]
-"""A function that returns how many snapshots are retained. It is given the age and the cumulative
-size of each snapshot, newest first, as `kept_count` in `log/_retention.py` is.
+"""A function that returns how many of a backup's snapshots are retained. It is given one pair for
+each snapshot, newest first: the age in seconds, and the bytes of that snapshot plus all newer
+snapshots and log entries. `kept_count` in `log/_retention.py` has the rule.
 """
 
 

@@ -96,8 +96,9 @@ class Branch:
     parent: int = 0
     """The number of the branch that this branch continues, which may have expired; 0 for none."""
     fork: int = 0
-    """The log index up to which the parent's entries are the history of this branch. Entries after
-    this index and up to `start` were never shipped, which is a gap and not damage.
+    """The last log index that this branch inherits from its parent branch. It normally equals the
+    index of `start`. If it is lower, the entries in between were never uploaded, and a reader does
+    not report them as damage.
     """
 
     @property
@@ -107,9 +108,10 @@ class Branch:
 
     @property
     def is_fence(self) -> bool:
-        """Whether this is an empty branch that only tells the previous writer to stop.
+        """Whether this is a fence: an empty branch that only tells the backup's writer to stop.
 
-        The directory that creates such a fence has no log yet, so `owner` lacks its `Note.place`.
+        `owner` normally ends with the inode numbers of the data directory and its log. The node
+        that creates a fence has no log yet, so its `owner` ends with the separator "-".
         """
         return self.owner.endswith("-") and not self.parent
 
@@ -142,9 +144,11 @@ class Manifest:
     """About the size of the log between the previous snapshot and this one."""
     branch: Branch | None = None
     follows: Sequence[int] = ()
-    """The nearest ancestor branch with a complete snapshot, and the last log index of that branch
-    which belongs to this history; empty if not needed. It lets expiry skip the records of the
-    branches in between.
+    """A shortcut for the search for older snapshots, as the pair `(branch number, log index)`.
+
+    It names the nearest earlier branch that has a complete snapshot, and the last log index that is
+    inherited from that branch. Deleting old history then need not download the records of the
+    branches in between. It is empty if no shortcut is needed.
     """
 
 
@@ -202,7 +206,10 @@ class Listing:
         return sorted(merged, key=lambda one: -one.last) + shipped
 
     def after(self, one: Range) -> Range | None:
-        """Return the range that probably follows the range `one` in the log, or None."""
+        """Return the range of log entries that comes after the range `one`, or None.
+
+        The result is a guess from the names of the objects, and serves to download ahead.
+        """
         at = bisect_right(self.ranges, one.last or one.first)
         firsts = [other.first for other in self.merged if other.first > (one.last or one.first)]
         firsts = firsts[:1] + self.ranges[at : at + 1]
@@ -230,7 +237,10 @@ def closing_name(branch: int, last_index: int) -> str:
 
 
 def saving_name(branch: int, last_index: int) -> str:
-    """Return the name of the object that tells a successor to wait for a last snapshot."""
+    """Return the name of the object that says that a writer is uploading its last snapshot.
+
+    A node that takes the backup over waits while this object exists.
+    """
     return f"{closing_name(branch, last_index)}-saving"
 
 
@@ -336,7 +346,7 @@ def read_parts(target: BackupTarget, parts: Parts) -> Iterator[bytes]:
 
 
 class PartStream:
-    """Reads parts as a `snapshots.ByteStream`, with one of them in memory."""
+    """Presents the downloaded parts of a snapshot as one stream, with one part in memory."""
 
     def __init__(self, contents: Iterable[bytes]) -> None:
         self._contents, self._rest = iter(contents), memoryview(b"")

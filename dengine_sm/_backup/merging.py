@@ -14,11 +14,11 @@ LEAST_SHIPMENTS = 32
 
 
 class Merger:
-    """Joins the consecutive log ranges of a branch into objects of up to `PART_BYTES`.
+    """Joins a branch's many small log ranges into a few objects of up to `PART_BYTES` each.
 
-    A full object is never merged again. Until an object is full, the new ranges are joined with
-    each earlier range that is not larger than all ranges after it together. So each byte is copied
-    only a few times, and only a few ranges are left to merge.
+    A full object is never merged again. A smaller merged object is merged again only once the
+    ranges after it add up to at least its size. So each byte is copied only a few times, and only a
+    few small objects remain.
 
     Args:
         target: the backup.
@@ -78,8 +78,8 @@ class Merger:
     def _replace(self, group: dict[Range, Extent], covered: list[Range]) -> str:
         """Merge a group of ranges into one range, and return the name of that range.
 
-        The merged ranges are deleted, and so are the `covered` ranges, which an earlier merge
-        copied.
+        The ranges of `group` are then deleted. So are the `covered` ranges, which an interrupted
+        earlier merge has copied but not deleted.
         """
         names, extents = [*map(self._name, group)], [*group.values()]
         kept, replaced = "".join(names[:1]), [*map(self._name, covered)]
@@ -95,7 +95,12 @@ class Merger:
 
 
 def _youngest(group: dict[Range, Extent]) -> dict[Range, Extent]:
-    """Return the newest ranges of a group that are worth merging now; none if too few are new."""
+    """Choose which of some consecutive log ranges to merge now, although they fill no object.
+
+    The result has the ranges that were never merged. It also has the ranges before them, going back
+    until one is larger than all chosen ranges together. It is empty if fewer than `LEAST_SHIPMENTS`
+    ranges were never merged.
+    """
     if len(shipped := [one for one in group if not one.last]) < LEAST_SHIPMENTS:
         return {}
     items, size_bytes = [*group.items()], 0

@@ -51,15 +51,19 @@ class Note:
     token: str = ""
     """A random id of the data directory, which together with `place` makes up `Branch.owner`."""
     place: str = ""
-    """The inode numbers of the directory and its log, which a copy does not have."""
+    """The inode numbers of the data directory and of its log. A copy of the directory has other
+    numbers, and so is recognized as a copy.
+    """
     has_branch: bool = False
     """Whether the directory has written to the target, so that an empty target means a loss."""
     refusal: str = ""
-    """Why the directory may not write to the target; empty if it may. A refusal is final, because
-    the directory's log may have been purged since.
+    """Why the directory may not write to the target; empty if it may. A refusal is final for this
+    target, because the node may since have purged log entries that the backup lacks.
     """
     behind_since_ms: int = 0
-    """During an outage, when the backup last had all entries."""
+    """The wall-clock time at which the backup last had all entries, while the backup is failing;
+    otherwise 0. It is stored so that a restarted node reports the whole lag.
+    """
     may_take_over: bool = False
     """Whether this directory may take the backup over from another data directory. Only the
     operator knows that the other directory's node has stopped for good, and says so, as with
@@ -69,15 +73,16 @@ class Note:
     """The id of the backup that the directory was restored from; empty for any other source."""
     parent: int = 0
     fork: int = 0
-    """With `parent`, the branch and the log index that the directory was restored from."""
+    """The log index that the directory was restored to, in the backup's branch number `parent`."""
     end: Sequence[int] = ()
-    """The branch and the log index at which the backup ended when the directory was restored. It is
-    empty if the operator chose an earlier point.
+    """Where the backup ended when this directory was restored from it, as `(branch, log index)`. If
+    the backup has grown since, its writer may still run, so the directory may not take it over. It
+    is empty if the operator restored an earlier point on purpose, which skips that check.
     """
 
     @property
     def owner(self) -> str:
-        """The `Branch.owner` of this directory."""
+        """The text that identifies this data directory in the branches that it writes."""
         return f"{self.token}-{self.place}"
 
     def with_target(self, target: str) -> Note:
@@ -134,7 +139,7 @@ def takeover_note(source: Branch | None, index: int, *, goes_back: bool, is_bump
 class Seen:
     """The facts about a backup target from which `decide` tells whether a directory may write.
 
-    The default of each fact, which stays if it was not looked up, does not forbid writing.
+    A fact that was not looked up keeps its default value, and no default forbids writing.
     """
 
     outage: str = ""
@@ -143,8 +148,8 @@ class Seen:
     """Whether the target has any object of a backup; this matters only if `newest` is None."""
     newest: Branch | None = None
     end: tuple[int, ...] = ()
-    """The branch and the highest log index in the name of the newest range or snapshot. It is
-    compared with `Note.end`, to notice that the backup has grown since a restore.
+    """How far the backup reaches according to the names of its objects, as `(branch, log index)`.
+    It is compared with `Note.end`, to notice that the backup has grown since a restore.
     """
     foreign_index: int | None = None
     """The log index of an entry that the directory's branch of the backup has and the local log
@@ -165,7 +170,7 @@ class Verdict(Enum):
 
 @attrs.frozen
 class Decision:
-    """A verdict, and the explanation of `REFUSE` and `WAIT`."""
+    """Says whether a data directory may write a backup, and why it is refused or has to wait."""
 
     verdict: Verdict
     reason: str = ""
@@ -219,10 +224,10 @@ def restore_command(target: str, path: Path) -> str:
 
 
 def _for_empty_directory(path: Path, target: str, seen: Seen) -> Decision:
-    """Decide for an empty data directory, which may stand for a disk that was lost.
+    """Decide whether a node may start on an empty data directory, and begin a backup.
 
-    It is refused if the target has a backup or cannot be checked, so no empty service replaces one
-    that had data.
+    The directory may be empty because a disk was lost. So the start is refused if the target has a
+    backup or cannot be read. Otherwise a service that had data would go on without it.
     """
     if seen.outage:
         return _refuse(

@@ -61,7 +61,8 @@ class ShippedNode(Protocol):
     def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
         """Return how many snapshots the backup retains, given the age and the size of each.
 
-        `is_extra` says that the newest snapshot is due only to a restart, which retains more.
+        `is_extra` says that the newest snapshot was taken only because a node stopped. The default
+        retention then keeps more snapshots, so that frequent restarts do not shorten the history.
         """
 
 

@@ -16,7 +16,11 @@ _KEPT_BYTES = 8 << 20
 
 
 class Extent(NamedTuple):
-    """The log indexes, size and parts of a log range that this process has uploaded or verified."""
+    """What this process knows about one intact log range in the backup.
+
+    It has the range's first and last log index and its size. If the range is too large for one
+    object, `parts` names the objects that hold it.
+    """
 
     first: int
     last: int
@@ -34,7 +38,11 @@ class KnownRanges:
         self._kept_bytes = 0
 
     def add(self, name: str, extent: Extent, content: bytes) -> None:
-        """Remember the extent of a range, and its content if that is merged later and fits."""
+        """Remember the log indexes and the size of a log range.
+
+        If the range may be merged later and the cache has room, its content is cached too, so that
+        the merge need not download it.
+        """
         self.release(name)
         self.extents[name] = extent
         is_merged_later = extent.size_bytes < LARGE_BYTES or "-" in name
@@ -77,7 +85,10 @@ class KnownRanges:
             raise
 
     def create(self, target: BackupTarget, branch: int, one: layout.Range, content: bytes) -> None:
-        """Upload a merged range and read it back, so that the ranges in it may be deleted."""
+        """Upload a log range that was merged from smaller ranges, and verify it by reading it back.
+
+        Only after that may the caller delete the smaller ranges.
+        """
         name = layout.range_name(branch, *one)
         try:
             # An existing object of this name has the same entries, or the read below finds it

@@ -78,9 +78,12 @@ def despite_expiry(read: Callable[[], T]) -> T:
 class InContinuousBackup:
     """Reads the history of one branch of a backup and its ancestors, as of the last listing.
 
-    It implements `Source` of `_history/source.py`, where a start is a snapshot or the empty state.
-    A start is identified by its log index alone, and has the term 0, so that no manifest is read
-    before it is needed. Damage then affects only the log indexes that depend on the damaged object.
+    It implements `Source` of `_history/source.py`. A "start" in its methods is a state from which
+    the log can be replayed: a snapshot, or the empty state.
+
+    The `LogId` of a start always has the term 0, because the real term is only in the snapshot's
+    manifest. A manifest is thus downloaded only when it is needed, and a damaged manifest does not
+    keep other snapshots from being read.
 
     Args:
         target: the backup.
@@ -145,16 +148,17 @@ class InContinuousBackup:
     def refresh(self) -> None:
         """List the backup again, and switch to its current branch as it is now.
 
-        Of the records that were read before, only that of the branch read so far is downloaded
-        again.
+        Branch records and manifests that were downloaded before stay cached. The exception is the
+        record of `self.branch`, which is downloaded again.
         """
         self._known.pop(layout.branch_name(self.branch.number), None)
         self._show(self._target.list(""), None)
 
     def _current(self) -> list[Span]:
-        """Return the spans of the newest branch that can be restored, and of its ancestors.
+        """Return the history that a restore uses by default: the newest branch and its ancestors.
 
-        A branch is skipped if nothing was uploaded to it and it does not continue its parent.
+        An empty branch that does not continue its parent has no state to restore. The branch before
+        it is chosen instead.
         """
         for number in reversed(self.numbers[1:]):
             last = (spans := self._lineage(number))[-1]
@@ -194,9 +198,10 @@ class InContinuousBackup:
         return [one.branch for one in self._spans if one.branch.start.index <= index][-1]
 
     def parent_at(self, index: int) -> int:
-        """Return the number of the branch that a new branch after `index` takes as its parent.
+        """Choose the parent for a new branch that begins after `index`, and return its number.
 
-        That is the newest branch that has a snapshot, or that begins before `index`.
+        The parent is the newest branch that adds anything to the history: a snapshot, or log
+        entries up to `index`. Empty branches are skipped.
         """
         adding = [one for one in self._spans if one.branch.start.index < index or one.snapshots]
         return (adding[-1] if adding else self._spans[0]).branch.number
@@ -204,10 +209,10 @@ class InContinuousBackup:
     def starts(self) -> list[LogId]:
         """Return the states from which the log can be replayed, oldest first.
 
-        These are the empty state and the snapshots, apart from those that are partly deleted.
+        These are the snapshots, and the empty state if the backup's log begins at index 1.
 
-        A lifecycle rule of the store deletes by age, so it may delete a part or a log range of a
-        snapshot before the snapshot's manifest.
+        The oldest states are left out if they have lost a part, or the log entries after them. That
+        happens in an object store that deletes objects by age (a lifecycle rule).
         """
         first, indexes = self._spans[0], sorted(self._snapshots)
         if not first.branch.start.index:
@@ -235,9 +240,10 @@ class InContinuousBackup:
         return not next(later).listing.holding(index + 1)
 
     def unbroken(self, starts: list[LogId], last: int) -> list[LogId]:
-        """Return the snapshots in `starts` from which the index `last` can still be reached.
+        """Return `starts` without the oldest snapshots from which a replay to `last` would fail.
 
-        Each snapshot that is left out because of a missing or damaged object causes a warning.
+        A replay fails if the snapshot or a later log entry is missing or damaged. A warning then
+        says which history is left out.
         """
         reached = [one for one in starts if one.index <= last]
         for start, following in zip(reversed(reached[:-1]), reversed(reached), strict=False):
@@ -265,7 +271,11 @@ class InContinuousBackup:
         return None
 
     def time_at(self, start: LogId) -> int:
-        """Return the time of the snapshot at `start`, or of the next entry; 0 if both are lost."""
+        """Return the time of the snapshot at `start`, in milliseconds since 1970.
+
+        If the snapshot's manifest does not tell it, the time of the next log entry is used. The
+        result is 0 if that entry cannot be read either.
+        """
         with suppress(*DAMAGE):
             if (manifest := self._manifest(start)) and manifest.time_ms:
                 return manifest.time_ms

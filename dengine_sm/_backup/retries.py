@@ -20,11 +20,12 @@ from dengine_sm.backup import (
 T = TypeVar("T")
 
 BRIEF_S = 3.0
-"""For how long a backup's writer repeats a request before it reports an outage. A reader repeats
-its first request for the same time.
+"""For how long a node retries a failed request to its backup before it reports an outage. A program
+that reads a backup, such as a restore, retries its first request for the same time.
 """
 READ_S = 60.0
-"""For how long a reader repeats each request after its first, since a failure would lose its work.
+"""For how long a program that reads a backup retries a failed request, once its first request has
+succeeded. The time is long, because giving up would waste all downloads so far.
 """
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
 _SINGLE_DELETES = 8

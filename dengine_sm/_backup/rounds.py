@@ -34,8 +34,8 @@ RETRY_S = 0.8
 SILENT_S = 10.0
 """A request to the target that takes longer than this counts as an outage."""
 _TASKS_SHARE = 0.2
-"""The time that running tasks get to end in a handover, as a share of the time for which the
-successor waits.
+"""A node that takes a backup over waits `handover_s` for the old node's last commits. The old node
+gives its running tasks this fraction of that time to finish.
 """
 _APPEND_POLL_S = 0.002
 
@@ -85,8 +85,9 @@ class Rounds:
         self._branch: Branch | None = None
         self.known = KnownRanges()
         self.shipped = self.reached = 0
-        """`shipped` is the log index that the status reports as restorable, and `reached` is the
-        last log index that is known to be in the branch.
+        """`reached` is the last log index that is known to be uploaded. `shipped` is the last log
+        index that is confirmed to be restorable, which the node's status reports. It may be lower,
+        for example until the branch's first snapshot is uploaded.
         """
         self.refusal = ""
         """Why the directory may not write the backup; no retry changes that."""
@@ -144,7 +145,10 @@ class Rounds:
         return subject in self._errors
 
     def waiting(self, index: int) -> int:
-        """Count the log entries after an index; 0 if all of them only note the time."""
+        """Count the local log's entries after `index`, to tell whether an upload is needed.
+
+        The result is 0 if all of them are heartbeats, which record the time and have no command.
+        """
         last, heartbeats = self._node.log.last_log_id.index, self._node.heartbeats
         return 0 if index + 1 in heartbeats and last in heartbeats else max(0, last - index)
 
@@ -167,10 +171,10 @@ class Rounds:
         return self._attempt(partial(self._ship, is_due, is_urgent, is_check))
 
     def fence(self, index: int) -> None:
-        """Confirm that the branch is still this writer's, before ranges up to `index` are deleted.
+        """Check that no other node writes the backup, before log ranges up to `index` are deleted.
 
-        This also moves the backup mark to at least `index`, so that a second writer of the branch
-        notices the deletion.
+        This also replaces the backup mark if that is below `index`. A second writer of the branch,
+        such as a clone of this node, then misses the old backup mark and so notices the change.
         """
         self._attempt(partial(self._ship, False, False, True, index))
 
@@ -272,7 +276,10 @@ class Rounds:
                 self._has_handed_over = successor is None or successor.fork == writer.end
 
     def _close(self, writer: BranchWriter, gate: Gate) -> None:
-        """Refuse further commands, upload the rest of the log, and tell a successor so."""
+        """Make the node refuse further commands, and upload the rest of its log.
+
+        Then mark the branch as closed, so that a node that takes the backup over can stop waiting.
+        """
         gate.is_closed = True
         while gate.appends:  # these commands will be acknowledged, so the backup needs them
             self.pause(_APPEND_POLL_S)
@@ -298,9 +305,11 @@ class Rounds:
         return newest if newest and newest.metadata.last_included.index == index else None
 
     def last_snapshot(self, index: int) -> PublishedSnapshot:
-        """Return a snapshot at `index`, the end of the log after the node has stopped writing.
+        """Return a snapshot of the node's final state, for the node that takes the backup over.
 
-        This raises `TimeoutError` if taking the snapshot takes longer than a successor waits.
+        The node has stopped accepting commands, and `index` is its last log index. A snapshot is
+        taken unless one exists. This raises `TimeoutError` if that takes longer than the other node
+        waits.
         """
         return self._stored_snapshot(index) or asyncio.run_coroutine_threadsafe(
             self._node.take_last_snapshot(), self._loop

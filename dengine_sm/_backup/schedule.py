@@ -23,12 +23,14 @@ from dengine_sm.snapshots import PublishedSnapshot
 T = TypeVar("T")
 
 CHECK_S = 61.0
-"""The time between two checks of the backup. An idle node makes no other requests, except to look
-for a successor.
+"""The time between two checks that the backup can still be restored. An idle node sends the target
+no other requests, except that with `auto_restore` it polls for a node that wants to take the backup
+over.
 """
 _NAMES_PER_CHECK = 20_000
-"""A backup with more objects than this is checked less often, in proportion to its size. A backup
-that was never merged can have that many.
+"""The number of objects above which a backup is checked less often, because each check lists them
+all. With twice as many objects, the time between two checks doubles. Only a backup whose small log
+ranges were never merged is likely to have that many.
 """
 RETRY_UPKEEP_S = 30.0
 CLOSE_S, BRIEF_CLOSE_S = 10.0, 1.0
@@ -54,7 +56,9 @@ class Schedule:
         self._is_flushing = self._is_uploading = self._owes_expiry = False
         self._keeper: Keeper | None = None
         self._merging: Iterator[None] | None = None
-        """The remaining steps of merging the log ranges that the last check has listed, or None."""
+        """A merge of small log ranges that is under way, or None. Each `next` does one step of it,
+        so that new log entries can be uploaded between the steps.
+        """
         self._check_due_s = self._retry_s = -math.inf
         """When the next check is due, and when uploads of snapshots, checks and merges may resume
         after a failure.
@@ -62,14 +66,18 @@ class Schedule:
         self._closing_s = math.inf
         """When the node began to stop; infinity while it runs."""
         self.is_checked = False
-        """Whether the backup has been checked since the node started. A stopping node waits for the
-        first check, because every run of the node may be too short for a periodic check.
+        """Whether the backup has been checked since the node started. A stopping node waits for
+        this first check. Otherwise a program that only ever runs briefly would never check its
+        backup.
         """
         self.is_overdue = False
-        """Whether a check has asked for a snapshot that is not uploaded yet."""
+        """Whether the last check has found that the backup needs a new snapshot, and that snapshot
+        is not uploaded yet.
+        """
         self._is_renewing = False
-        """Whether a check has asked for a snapshot, and the expiry after its upload is still to
-        come. A stopping node waits for that expiry, because no later run would do it.
+        """Whether the backup is getting a new snapshot because a check found that it needs one.
+        This stays True until the history that the snapshot makes obsolete is deleted. A stopping
+        node waits for that deletion, because its next run would not catch up on it.
         """
         self._has_shipped_rest = self._has_tried_expiry = False
 
@@ -111,9 +119,9 @@ class Schedule:
         return None if is_last else self._due_s()
 
     def _leave_snapshot(self, writer: BranchWriter) -> None:
-        """Upload the last snapshot, for which the writer has told a successor to wait.
+        """Upload a snapshot of the final state for the node that is taking the backup over.
 
-        A failure loses no commit, because the successor then replays the log.
+        A failure loses no commit, because that node then replays the log.
         """
         rounds, since = self._rounds, self._node.log.bytes_since
 
@@ -186,7 +194,11 @@ class Schedule:
         is_check: bool,
         erased: int | None,
     ) -> None:
-        """Upload a new snapshot, check and repair the backup, and delete or merge old objects."""
+        """Upload a new snapshot, check and repair the backup, and delete or merge old objects.
+
+        `snapshot` is the snapshot to upload, if any, and `is_check` says that a check is due.
+        `erased` is the index of a snapshot before which a purge deletes all history, or None.
+        """
         rounds, keeper = self._rounds, self._keeper
         if keeper is None or keeper.branch != writer.branch:
             target = rounds.target.through(self._request)
@@ -215,7 +227,10 @@ class Schedule:
             rounds.report("upkeep", None)
 
     def _expire(self, keeper: Keeper) -> bool:
-        """Delete the history that is beyond the retention after a new snapshot; tell if any was."""
+        """Delete the backup's history that is no longer retained; return whether there was any.
+
+        This normally acts only after a new snapshot has been uploaded.
+        """
         is_first, self._has_tried_expiry = not self._has_tried_expiry, True
         if self._owes_expiry:
             return keeper.expire(self._node.kept_count)
@@ -309,13 +324,13 @@ class Schedule:
             raise Abandoned
 
     def _request(self, request: Callable[[], T]) -> T:
-        """Make one request for a snapshot's upload, a check or a merge, after any due round.
+        """Send one request of a snapshot's upload, a check or a merge to the backup's target.
 
-        During an upload, the request is repeated through an outage, so the upload does not start
-        over.
+        New log entries are uploaded first if that is due. The upload of a snapshot cannot be paused
+        and resumed, so the log would otherwise have to wait for all of it.
 
-        An upload is read back as one stream, which cannot be suspended. So the whole upload happens
-        within one step, and the rounds that become due meanwhile run from here.
+        While a snapshot is uploaded, a request is repeated through an outage, so that the upload
+        need not start over.
         """
         while True:
             self._between_requests()

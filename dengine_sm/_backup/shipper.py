@@ -57,7 +57,7 @@ class BackupStatus:
     shipped_index: int
     """A restore reaches at least this position; 0 until the target has confirmed one."""
     lag_s: float
-    """For how long a commit has been waiting, at most; 0 if none waits."""
+    """An upper bound on the age of the oldest commit that the backup lacks; 0 if it lacks none."""
     lag_entries: int
     """How many entries would be lost with the disk, at most: those after `shipped_index`."""
     error: str | None

@@ -23,17 +23,19 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.snapshots import PublishedSnapshot, send_files, verify_archive
 
 SNAPSHOT_AGE_S = 5 * 86400
-"""The age at which a backup gets a new snapshot. The newest state then depends on no older object,
-so a lifecycle rule of the store may delete objects after a week.
+"""A backup gets a new snapshot when its newest snapshot is this old. So a restore of the newest
+state needs no object that is much older, and an object store may safely delete objects after a
+week.
 """
 _MOST_READS = 256
 """The most log ranges that a check downloads. If it would need more, it asks for a snapshot
 instead, which also makes a restore quick.
 """
 _MOST_BRANCHES, _MOST_INHERITED = 64, 90
-"""The most branches, and the most log ranges of earlier branches, that may follow the newest
-snapshot before a check asks for a new snapshot. Each takeover adds two branches and reads all of
-these objects, and nobody merges the ranges of earlier branches.
+"""Limits that keep a start with `auto_restore` fast. If the newest snapshot is followed by more
+branches, or by more log ranges in earlier branches, the backup gets a new snapshot. Each such start
+downloads all of these objects and adds two branches, and the ranges of earlier branches are never
+merged.
 """
 _MOST_WATCHED = 50_000
 
@@ -58,7 +60,7 @@ class Keeper:
     It runs in the backup's thread, between the rounds that upload the log.
 
     Args:
-        target: the backup; rounds may run before each of its requests.
+        target: the backup. It may upload new log entries before it makes a request.
         rounds: the rounds that upload the log to the branch.
         writer: of the branch, at present.
         wall: returns seconds since 1970.
@@ -74,7 +76,9 @@ class Keeper:
         self._target, self._rounds, self._wall = target, rounds, wall
         self.branch, self._number, self._log = writer.branch, writer.branch.number, writer.log
         self._writer, self._end = writer, writer.end
-        """The branch's writer and the last log index in the branch, as of the last check."""
+        """The `BranchWriter`, and the last log index that it had uploaded, when `check` last listed
+        the backup. Deletions rely on that listing, so they stop if the writer is replaced.
+        """
         self._catalog = Catalog(target, {})
         self.count = 0
         """How many objects the last check has listed."""
@@ -117,7 +121,8 @@ class Keeper:
 
         Args:
             writer: of the branch, at present.
-            is_hurried: tells whether to end early, and trust the ranges that are not read yet.
+            is_hurried: returns True if the node is stopping and cannot wait. The check then ends
+                early, and assumes that the remaining log ranges are intact.
 
         Raises:
             OtherWriterError: the backup has a newer branch.
@@ -172,7 +177,10 @@ class Keeper:
         return Health("", wants_snapshot)
 
     def _is_slow_to_read(self, spans: list[Span], index: int) -> bool:
-        """Tell from the listing whether too many objects follow the snapshot at an index."""
+        """Tell whether a restore from the snapshot at `index` would download too many objects.
+
+        This counts the branches and the log ranges after that snapshot, by their names alone.
+        """
         inherited = sum(
             index < first <= (span.fork or 0)
             for span in spans[:-1]
@@ -190,7 +198,7 @@ class Keeper:
         )
 
     def _reach(self, span: Span, index: int) -> int:
-        """Return the last index of an intact range that holds the entry at `index`, or 0."""
+        """Find an intact log range with the entry at `index`; return its last index, or 0."""
         known, number = self._rounds.known, span.branch.number
         for one in span.listing.holding(index):
             if one.last and layout.range_name(number, *one) not in known.extents:
@@ -249,7 +257,11 @@ class Keeper:
             self._delete(names)
 
     def _delete(self, names: Sequence[str]) -> None:
-        """Delete objects; raise `OutdatedError` if the writer was reopened since the last check."""
+        """Delete objects that the last check of the backup has listed.
+
+        This raises `OutdatedError` if an upload of the log has failed since that check. The
+        recovery from the failure may have uploaded objects of the same names again.
+        """
         if names:
             self._writer.settled = self._merger.settled
             self._rounds.fence(self._end)

@@ -80,9 +80,10 @@ def _retrying(
 class Takeover:
     """Fills an empty directory with the newest state of a backup, and opens a branch after it.
 
-    The previous writer may be live, as in a rolling deploy. After each upload, that writer looks
-    for the record of the next branch, and gives up if the record exists. With `auto_restore`, the
-    writer looks at each interval, and first uploads all that it has acknowledged. So the order is:
+    The node that has written the backup so far may still run, as in a rolling deploy. That writer
+    stops once it sees a newer branch, for which it looks after each upload. With `auto_restore`, it
+    also looks periodically, and uploads all acknowledged commands before it stops. So a takeover
+    has these steps:
 
     1. Read the backup, and rehearse the start. A failure up to here leaves the writer alone.
     2. Create the next record as a fence. That branch stays empty, and readers skip it.
@@ -111,9 +112,12 @@ class Takeover:
         self._progress, self._silent = progress, set() if silent is None else silent
         self._backup = InContinuousBackup(target, scratch, omits_old_branches=True)
         self._last = LogId.ZERO
-        """The last entry that was read."""
+        """The id of the last log entry that was restored so far, from a snapshot or from the log.
+        """
         self._first_format = ""
-        """The machine's format before the first restored entry; empty if the branch has the same.
+        """The state machine's format at the point where the restored log begins. It comes from the
+        snapshot, or else from the log's first change of version. If it is empty, the format in the
+        branch's record applies.
         """
 
     def check_format(self, formats: Sequence[str]) -> None:
@@ -127,10 +131,11 @@ class Takeover:
         return self._last_writer()[1]
 
     def _last_writer(self) -> tuple[int, dict[str, Any]]:
-        """Return the branch number and the settings of the last writer with a readable backup mark.
+        """Return the branch number and the settings of the node that has last written the backup.
 
-        A writer creates a backup mark before its node serves, so no later writer has served. The
-        result is `(0, {})` if there is no such writer.
+        They come from the newest branch with a readable backup mark. A node writes a backup mark
+        before it accepts commands, so the nodes of later branches have accepted none. The result is
+        `(0, {})` if no backup mark is readable.
         """
         target = self._target
         for number, listing in reversed(self._backup.catalog.listings.items()):
@@ -152,7 +157,11 @@ class Takeover:
         return any(name >= least for name in layout.list_closings(self._target, number))
 
     def copy(self, data_dir: Path, start: LogId, time_ms: int) -> Path:
-        """Return a scratch directory with the snapshot that was fetched, and the log after it."""
+        """Build and return a throwaway data directory in which to rehearse the node's start.
+
+        It gets the snapshot that was downloaded into `data_dir`, and the backup's log after
+        `start`.
+        """
         directory = self._scratch / "trial"
         for path in SnapshotStore(data_dir / "snapshots").paths() if start.index else ():
             shutil.copytree(path, directory / "snapshots" / path.name)
@@ -249,7 +258,9 @@ class Takeover:
     def _fetch_last_snapshot(self, directory: Path, start: LogId) -> None:
         """Download the previous writer's last snapshot, so that a custom machine replays nothing.
 
-        A warning is logged if entries after `start` have to be replayed even so.
+        New code could give replayed commands other results. `start` is the last entry of the
+        snapshot that was downloaded before. A warning is logged if entries have to be replayed even
+        so.
         """
         self._wait_for_snapshot()
         self._refresh()
@@ -293,7 +304,11 @@ class Takeover:
             raise ExpiredError(text) from exc
 
     def _fetch_snapshot(self, directory: Path) -> int:
-        """Download the newest undamaged snapshot into `directory`; return its time, or else 0."""
+        """Download the backup's newest undamaged snapshot into `directory`.
+
+        The result is the snapshot's time in milliseconds since 1970, or 0 if the restore begins
+        with the empty state.
+        """
         for start in reversed(starts := self._backup.starts()):
             try:
                 snapshot = self._backup.fetch(start, directory, lambda _: self._progress())

@@ -88,11 +88,11 @@ def check_url(where: str) -> None:
 
 
 def optional(target: BackupTarget, protocol: Callable[..., T]) -> T | None:
-    """Return a target if it defines the method of an optional protocol itself, and else None.
+    """Return `target` if it implements an optional protocol, such as bulk deletion; else None.
 
-    A target that was written for release 0.4.0 may use the method's name for another purpose. A
-    target may also be a wrapper that changes object names and forwards other attributes with
-    `__getattr__`, so that the forwarded method would bypass the wrapper.
+    The method's signature has to fit, because a target for release 0.4.0 may use the same name for
+    another purpose. A method that is only forwarded by `__getattr__` does not count. The target may
+    be a wrapper that renames objects, and a forwarded call would skip the renaming.
     """
     [(name, expected)] = methods_of(cast("type", protocol)).items()
     if inspect.getattr_static(target, name, expected) is expected:

@@ -44,7 +44,7 @@ class OtherWriterError(ConfigError):
 
 
 def taken_over(target: BackupTarget, branch: int) -> OtherWriterError:
-    """Return the error of a writer that has found a newer branch."""
+    """Return the error that says that another directory has taken the backup over with `branch`."""
     reason = f"a restored directory has taken this backup over, with branch {branch}"
     return OtherWriterError(target, reason)
 
@@ -95,21 +95,25 @@ class Source:
     """The format of the state machine."""
     last_index: int
     new_start: Callable[[], LogId]
-    """A function that returns the entry after which a new branch begins. It takes a snapshot and
-    returns that snapshot's last entry, or returns `ZERO` for a new data directory.
+    """A function that returns the id of the log entry after which a new branch begins. It takes a
+    snapshot, and returns the id of that snapshot's last entry. For a new data directory, it takes
+    none and returns `LogId.ZERO`.
     """
     settings: Callable[[], dict[str, Any]] = dict
     """Returns the node's settings, which the writer stores in each backup mark."""
     interval_s: float = 0.0
-    """How often the writer looks for a successor; 0 if the node has no `auto_restore`."""
+    """The seconds between two looks for a node that wants to take the backup over; 0 if this node
+    has no `auto_restore`.
+    """
 
 
 class BranchWriter:
     """Appends log entries to one branch of a backup. After an error, `open` a new writer.
 
-    Before each upload, the writer checks that its backup mark still exists. It replaces the backup
-    mark before a range is deleted. So a second writer of the branch either collides with an
-    existing range, or finds its own backup mark gone.
+    Two writers of one branch, such as a node and a clone of its disk, have to notice each other.
+    Normally the second writer fails to create a log range whose name is taken. But merges delete
+    ranges. So a writer replaces its backup mark before it deletes a range, and checks before each
+    upload that its backup mark still exists.
     """
 
     def __init__(
@@ -133,10 +137,13 @@ class BranchWriter:
         else:
             self.mark()
         self.is_closed = False
-        """Whether this writer has told a successor that the branch has all acknowledged commands.
+        """Whether this writer has marked the branch as closed. That tells a node that takes the
+        backup over that all acknowledged commands are uploaded.
         """
         self.is_saving = False
-        """Whether this writer has told a successor to wait for a last snapshot."""
+        """Whether this writer has announced a last snapshot, and has not ended that upload yet. A
+        node that takes the backup over waits meanwhile.
+        """
         # The closing objects of an earlier run are deleted before `confirm` looks for a fence, and
         # a successor creates its fence before it looks for closing objects. So either the successor
         # waits, or this writer sees the fence before its node serves.
@@ -187,12 +194,18 @@ class BranchWriter:
 
     @property
     def has_start(self) -> bool:
-        """Whether the branch continues the empty state or its parent, and so needs no snapshot."""
+        """Whether the branch can be restored without a snapshot of its own.
+
+        That is so if it begins at the log's first entry, or continues its parent without a gap.
+        """
         return not self.branch.start.index or self.branch.continues_parent
 
     @property
     def is_restorable(self) -> bool:
-        """Whether the branch's entries have a base: a snapshot, the parent or the empty state."""
+        """Whether a restore has a state on which it can replay this branch's entries.
+
+        That state is a snapshot in this branch, the end of the parent branch, or the empty state.
+        """
         return bool(self.snapshot) or self.has_start
 
     @property
@@ -225,7 +238,10 @@ class BranchWriter:
         return self.end
 
     def mark(self) -> None:
-        """Write a backup mark at the branch's end, so a reader notices missing last ranges."""
+        """Write a backup mark that records the last log index that was uploaded to the branch.
+
+        Without it, a reader could not notice that the newest log ranges have been lost.
+        """
         if self.end > max(self._ends, default=-1):
             settings, interval_s = self._source.settings(), self._source.interval_s
             settings |= {"interval_s": interval_s} if interval_s else {}
@@ -258,14 +274,18 @@ class BranchWriter:
         return self.snapshot < self.end
 
     def end_saving(self) -> None:
-        """Tell a successor to stop waiting for the last snapshot, whether it is there or not."""
+        """Tell the node that takes the backup over to stop waiting for this writer's last snapshot.
+
+        This is called after the snapshot's upload, even if the upload has failed.
+        """
         self._target.delete(layout.saving_name(self.branch.number, self.end))
         self.is_saving = False
 
     def successor(self) -> Branch | None:
-        """Return the later branch that another directory has opened, or None.
+        """Return the branch with which another data directory has taken the backup over, or None.
 
-        An empty branch that only tells this writer to stop, a fence, does not count.
+        That directory first creates an empty branch, a fence, to ask this writer to stop. A fence
+        does not count.
         """
         number = self.branch.number + 1
         with suppress(ObjectMissingError):
@@ -289,7 +309,10 @@ class BranchWriter:
         return layout.Mark()
 
     def require_own(self) -> None:
-        """Raise if this writer's backup mark is gone, or belongs to another directory's backup."""
+        """Check that the branch is still this writer's, by reading the backup mark that it wrote.
+
+        This raises if that backup mark is gone, or names another data directory as the owner.
+        """
         try:
             branch = self._read_mark().branch
             owner = (branch or layout.read_branch(self._target, self.branch.number)).owner
@@ -320,9 +343,10 @@ def _has_record(target: BackupTarget, number: int) -> bool:
 
 
 def _fenced_branch(target: BackupTarget, source: Source, newest: Branch | None) -> Branch | None:
-    """Return the directory's own branch if a successor has asked for the backup but not taken it.
+    """Return this directory's branch if another node has begun a takeover but not completed it.
 
-    Only the successor's empty branches, its fences, follow then, so the writer can still hand over.
+    In that case, all later branches are fences: empty branches that ask the writer to stop. This
+    directory can then still upload its last commits. In any other case, the result is None.
     """
     if not (source.interval_s and newest and newest.is_fence):
         return None
@@ -333,7 +357,11 @@ def _fenced_branch(target: BackupTarget, source: Source, newest: Branch | None) 
 
 
 def _has_vanished(target: BackupTarget, branch: Branch, newest: Branch | None) -> bool:
-    """Tell whether the record of `branch` is gone, and no other writer has taken the backup."""
+    """Tell whether the object that describes `branch` was lost, while no newer branch exists.
+
+    The writer may then go on with `branch`. `newest` is the newest branch that was found in the
+    target, if any.
+    """
     if newest is None:
         return max(layout.list_branches(target), default=0) <= branch.number
     return newest.backup_id == branch.backup_id and newest.number < branch.number
@@ -354,7 +382,11 @@ def _listing_near(target: RetryingTarget, number: int, index: int) -> Listing:
 def _compare_end(
     target: BackupTarget, log: Path, branch: Branch, found: Listing
 ) -> tuple[LogId, Seen]:
-    """Return where a directory's own branch ends, and whether the local log continues it."""
+    """Compare the end of a data directory's branch in the backup with the directory's local log.
+
+    The result is the id of the branch's last entry, and a `Seen`. The `Seen` says whether the
+    branch has an entry that the local log lacks, and whether there is a gap between the two.
+    """
     end, last, is_broken = branch.start, None, False
     if holding := found.holding(max([0, *found.ranges[-1:], *(one.last for one in found.merged)])):
         try:
@@ -381,9 +413,10 @@ def _compare_end(
 
 
 def _shared_entry(target: RetryingTarget, log: Path, parent: int, fork: int) -> LogId | None:
-    """Return the id of the entry at the index `fork`, if the local log can continue `parent` there.
+    """Check that a new branch can continue the branch `parent` after the log index `fork`.
 
-    The result is None if the local log does not reach back that far, or has another entry there.
+    If so, return the id of the entry at `fork`. The result is None if the local log does not reach
+    back that far, or if its entry there differs from the entry in `parent`.
     """
     if not parent or (first := first_id(log)).index > fork:
         return None
