@@ -62,10 +62,13 @@ class _SupportsRevisions(Protocol):
 
 
 class Renewals(Protocol):
-    """Answers lease renewals before they are applied."""
+    """Answers requests to renew a lease early, while a slow chunk before them is being applied."""
 
     def answers(self, block: EntryBlock) -> Iterator[tuple[int, bytes]]:
-        """Yield position and value of each renewal that will succeed; blocks come in log order."""
+        """Yield the offset in `block` and the answer of each lease renewal that is sure to succeed.
+
+        The caller has to pass the blocks in the order of the log.
+        """
 
 
 class _SupportsLogHooks(Protocol):
@@ -167,12 +170,15 @@ class Capabilities(_SupportsRevisions):
     has_fast_get: bool
     """Whether `get` may run on the event loop."""
     may_be_bound: bool
-    """Whether the machine's reads might work only in the thread that applies entries.
+    """Whether the machine's reads might work only in the thread that applies entries, as with a
+    SQLite connection. If a read fails in another thread, the node then tests for that cause.
 
-    This is assumed unless the machine declares `has_fast_get`, or has an evaluator.
+    This is assumed unless the machine declares `has_fast_get`, or has `open_evaluator`.
     """
     repeats_settings: bool
-    """Whether the node asks for `settings_command` every minute, and not only at its start."""
+    """Whether the node calls the machine's `settings_command` every minute, and not only at its
+    start. That method returns a command that puts the machine's settings into the log.
+    """
 
     @classmethod
     def of(cls, machine: Any, name: str) -> Capabilities:

@@ -37,6 +37,6 @@ def is_lasting(error: object) -> bool:
 
 
 def lasting_like(cause: object, error: E) -> E:
-    """Copy `is_lasting` from `cause` to the error that replaces it, and return that error."""
+    """Return `error`, with the flag `is_lasting` (a retry cannot help) copied from `cause`."""
     error.is_lasting = is_lasting(cause)
     return error

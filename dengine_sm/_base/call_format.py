@@ -11,8 +11,9 @@ _FORMS: dict[tuple[Any, ...], bool] = {
     (int, str, list, str, int, int): True,
     (int, str, list, str, str): True,
 }
-"""The types of the items in each valid form of an encoded call, and whether that form has the
-`data_name` of the machine.
+"""The valid shapes of a call of a `Machine`, which is sent as a list such as
+`[version, method name, arguments]`. Each key has the types of the list's items. Its value says
+whether the fourth item is the `data_name`, which identifies the machine.
 """
 LONGEST_KEY = 255
 _VERSION_BITS = 128
@@ -22,9 +23,10 @@ print a number with thousands of digits.
 
 
 def names_machine(item: Any) -> bool | None:
-    """Tell whether a decoded call has a `data_name`, which is its fourth item.
+    """Tell whether a call of a `Machine` says which machine it is meant for.
 
-    The result is None if `item` is not a call of a `Machine`.
+    `item` is a decoded request. A call is a list, and its optional fourth item is the machine's
+    `data_name`. The result is None if `item` is not such a call.
     """
     is_named = _FORMS.get(tuple(map(type, item[:7]))) if type(item) is list else None
     if is_named is None or item[0].bit_length() > _VERSION_BITS:

@@ -104,7 +104,10 @@ class LogClock:
             self._elapsed_at_boot_ms = elapsed_ms - self._source.boot_ms()
 
     def set_back(self, elapsed_ms: int) -> None:
-        """Set the elapsed time back to that of the log, if this clock has run ahead of the log."""
+        """Make this clock's elapsed time continue from `elapsed_ms`.
+
+        A shared log calls this when an entry gets an earlier time than this clock had proposed.
+        """
         self._elapsed_at_boot_ms = elapsed_ms - self._source.boot_ms()
 
     def elapsed_ms(self) -> int:

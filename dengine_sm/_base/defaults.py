@@ -22,10 +22,11 @@ DATA_DIR = Path("dengine-data")
 NO_AGE = float("0")
 
 ONE_LIMIT = float("0")
-"""The `max_age_s` of a `[history]` section in which exactly one limit was given, and the age is 0.
+"""A 0 that `HistorySection` stores as `max_age_s` to remember that the user gave only one limit.
 
-Python has only one integer 0, so the identity of `max_bytes` cannot tell whether it was given. The
-identity of the age records that instead.
+Examples are `HistorySection(max_age_s=0)` and `HistorySection(max_bytes=1000)`. Defaults are
+recognized by their identity. That cannot work for `max_bytes`, because Python has only one integer
+0, so the identity of this float records the fact instead.
 """
 
 
@@ -66,7 +67,11 @@ def is_given(value: object) -> bool:
 
 
 def marked(value: object) -> object:
-    """Return the form of a setting for a pickle: a marker object for a default, else the value."""
+    """Return what to pickle for the value of a setting.
+
+    A default is recognized by its identity, which a pickle loses. So it is replaced by an equal
+    instance of a marker class, such as `DefaultText`. Any other value is returned unchanged.
+    """
     return _MARKED.get(id(value), value)
 
 

@@ -22,7 +22,9 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 GUIDE = "docs/compatibility.md"
 
 ATTACHMENTS: dict[str, Callable[[Any], None]] = {}
-"""The function that attaches a module's deprecated API, by module name; `_compat` fills this."""
+"""Maps the name of a module to a function that adds the module's deprecated names and methods to
+it. `_compat` registers these functions, and `loaded` calls each once its module is imported.
+"""
 ADAPTERS: dict[str, str] = {}
 """The import path of the reader of each old stored format, by the name of the reader's protocol;
 `_compat` fills this.
@@ -41,7 +43,10 @@ def loaded(module: str) -> None:
 
 
 def adapter(protocol: Callable[..., T]) -> T:
-    """Import and return the reader of an earlier release's format that implements `protocol`."""
+    """Import and return the code in `_compat` that reads one stored format of an earlier release.
+
+    `protocol` is the interface of that code, such as `EarlierDirectory`, and selects it.
+    """
     return cast("T", pkgutil.resolve_name(ADAPTERS[protocol.__name__]))
 
 
@@ -125,8 +130,9 @@ def old_members(
 ) -> None:
     """Make a class answer for members that it had in earlier releases, with a warning.
 
-    A target is the name of a current member, a function or property, or `"module:name"` of one.
-    A removed member raises `AttributeError`.
+    `deprecated` maps each old name to its replacement and the advice for the warning. The
+    replacement is the name of a current member, a function or property, or `"module:name"` of one.
+    `removed` maps each name that now raises `AttributeError` to the advice for that error.
     """
     gone = {name: (None, advice) for name, advice in (removed or {}).items()}
     for name, (target, advice) in {**gone, **(deprecated or {})}.items():
@@ -198,7 +204,7 @@ def old_arguments(
 def _widened(
     signature: inspect.Signature, renamed: Mapping[str, str], dropped: Mapping[str, tuple[Any, str]]
 ) -> inspect.Signature:
-    """Return the signature with the old keywords, all optional."""
+    """Return a function's signature, extended by its deprecated keywords as optional parameters."""
     defaults = {old: signature.parameters[new].default for old, new in renamed.items()}
     defaults |= {old: default for old, (default, _) in dropped.items()}
     parameters = list(signature.parameters.values())

@@ -15,9 +15,11 @@ _COARSEST_NS = 2 * 10**9
 
 
 def new_stamp(paths: list[Path]) -> Stamp | None:
-    """Return a stamp of files, which `stamp_of` returns again for as long as no file changes.
+    """Record the metadata of files, so that a later write can be noticed without reading them.
 
-    This sets the modification times back. The result is None if a change could go unnoticed.
+    `stamp_of` returns an equal value until a file changes. This function first sets the
+    modification times back, so that even an immediate write changes them. The result is None if a
+    write could go unnoticed, as for a file with a second hard link.
     """
     with suppress(OSError):
         for path in paths:
@@ -33,7 +35,10 @@ def new_stamp(paths: list[Path]) -> Stamp | None:
 
 
 def stamp_of(paths: Iterable[Path]) -> Stamp:
-    """Return the names, inodes, sizes and times of files, which a move of their folder keeps."""
+    """Return the names, inodes, sizes and times of files, to compare with an earlier result.
+
+    The result changes when a file is written, but not when the files' folder is moved.
+    """
     found = ((path.name, path.lstat()) for path in paths)
     return frozenset(
         (name, one.st_ino, one.st_size, one.st_mtime_ns, one.st_ctime_ns) for name, one in found

@@ -48,7 +48,11 @@ def is_built_in(format: str) -> bool:
 
 
 def as_custom(declared: str) -> str:
-    """Return the format that is stored for the `snapshot_format` of a custom machine."""
+    """Return the format name under which a custom machine's data is stored.
+
+    That is the machine's `snapshot_format`. If that looks like a built-in format, such as `kv/1`,
+    it gets the prefix `custom machine: `.
+    """
     return _CUSTOM + declared if is_built_in(declared) else declared
 
 
@@ -83,10 +87,11 @@ def newest_built_in(format: str) -> str | None:
 
 
 def rename_advice(stored: str, own: str) -> str:
-    """Return advice on renamed classes, for the error when data has another machine's format.
+    """Return a hint on how to keep the data of a renamed class, to append to an error message.
 
-    The advice is empty if the two formats belong to different kinds of machine, or if the stored
-    custom format is cut off before its version.
+    The error is that the data's format, `stored`, is not the machine's format, `own`. The hint is
+    empty if no rename can explain that, as when only one of the two belongs to a `Machine`. It is
+    also empty if `stored` is incomplete.
     """
     if (data_name := data_name_in(stored)) is not None and data_name_in(own) is not None:
         return f". A class that was renamed needs data_name={data_name!r}"
@@ -100,7 +105,11 @@ def rename_advice(stored: str, own: str) -> str:
 
 
 def other_machine(what: str, stored: str, name: str, own: str) -> str:
-    """Return the message of a tool whose machine `name` has not written the data that it reads."""
+    """Return the error message for data that another state machine than `name` has written.
+
+    `what` describes the data, such as "the snapshot". `stored` is the data's format, and `own` is
+    the format of the machine `name`.
+    """
     return (
         f"{what} has the format {stored!r}, but {name!r} writes {own!r}; expected the --machine or "
         f"--backend that wrote it{rename_advice(stored, own)}"
@@ -108,9 +117,11 @@ def other_machine(what: str, stored: str, name: str, own: str) -> str:
 
 
 def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
-    """Refuse data in another version of the machine's own format, unless it is in `readable`.
+    """Raise if data was written by a version of this state machine that the code cannot read.
 
-    An older version of a custom machine is accepted even so, because the node then replays the log.
+    `name` is the data's format, such as `wallet/3`. `readable` has the formats that the code reads,
+    beginning with its own. An older version of a custom machine is always accepted, because the
+    node then replays the log. Data of an entirely different machine is not checked here.
     """
     own = readable[0]
     if own.startswith(_CUSTOM):  # release 0.5.0 stored such a format without the prefix

@@ -12,10 +12,11 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 
 
 def untracked(value: T) -> T:
-    """Take immutable values, or a dict of them, out of garbage collection, as CPython does itself.
+    """Hide `value` from Python's cyclic garbage collector, and return it.
 
-    Such values cannot be part of a reference cycle, and the collector looks only for cycles. With a
-    million records in the state, each full collection would pause the program for 0.1 to 0.5 s.
+    The value has to be immutable, or a dict of immutable values, so that it is in no reference
+    cycle. Reference counting still frees it. Without this, a state of a million records would make
+    each full collection pause the program for 0.1 to 0.5 s.
     """
     if gc.is_tracked(value):
         _untrack(value)

@@ -60,7 +60,10 @@ def separate_loops() -> None:
 
 
 def beside_the_hub(function: Callable[P, T]) -> Callable[P, T]:
-    """Under gevent, run a function in a real thread, so that a hung disk stops only its caller."""
+    """Decorate a function that does disk I/O, so that under gevent it runs in a real thread.
+
+    gevent runs all greenlets in one thread, so a hung disk would otherwise block them all.
+    """
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:

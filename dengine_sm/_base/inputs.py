@@ -61,7 +61,9 @@ _AMBIGUOUS = {
 _MINUTES_OR_MONTHS = re.compile(
     rf"^({_NUMBER}) *M$|({_NUMBER}) *M(?=(?i:(?![a-z]).*[0-9.] *[hdw]))"
 )
-"""A number with a capital M that stands alone or before a larger unit, as in `30M` and `1M2d`."""
+"""Matches a duration in which a capital M may mean minutes or months. That is so if it is the only
+unit, as in `30M`, or comes before hours, days or weeks, as in `1M2d`.
+"""
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True}
 _BOOLEANS |= {"false": False, "no": False, "off": False, "0": False}
 _URL = re.compile(r"(?:(?:https?|grpc|tcp)://|dns:///)?([^\s/@,]*):([0-9]{1,5})/?", re.IGNORECASE)

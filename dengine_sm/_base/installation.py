@@ -114,9 +114,10 @@ def distribution_label(distribution: Distribution) -> str:
 
 
 def _file_versions() -> Iterator[tuple[str, int, int]]:
-    """Yield the path, modification time and size of the files that show an installation.
+    """Yield the path, modification time and size of the files that change when a plugin does.
 
-    The result changes when a distribution on `sys.path` is added, removed or edited.
+    These are the entries of `sys.path`, and each `entry_points.txt` in them. While the result stays
+    the same, the cached entry points are still valid.
     """
     for entry in sys.path:
         paths = []

@@ -84,7 +84,11 @@ def _escaped(found: re.Match[str]) -> str:
 
 
 def _decimal(number: int) -> Decimal:
-    """Convert an integer to `Decimal` in halves, since `Decimal(number)` takes quadratic time."""
+    """Convert an integer of any size to `Decimal`.
+
+    `Decimal(number)` takes quadratic time, so the high and the low bits of a large integer are
+    converted separately.
+    """
     if number.bit_length() <= _SHORT_BITS:
         return Decimal(number)
     exact, bits = Context(prec=MAX_PREC, Emax=MAX_EMAX), number.bit_length() // 2

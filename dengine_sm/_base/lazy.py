@@ -34,7 +34,11 @@ def import_on_use(package: str, *sources: str) -> None:
 
 
 class LazyModule:
-    """Stands for a module that only annotations name, so that `typing.get_type_hints` works."""
+    """A proxy that imports a module when one of its attributes is first read.
+
+    It replaces an import that only type annotations need, so that `typing.get_type_hints` can still
+    resolve them.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name

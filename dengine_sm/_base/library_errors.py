@@ -11,8 +11,8 @@ from dengine_sm._base.signals import _is_from_handler
 
 _EXITS = (KeyboardInterrupt, SystemExit, GeneratorExit, CancelledError, BaseExceptionGroup)
 _SCHEDULERS = {"dengine_sm", "greenlet", "gevent", "eventlet", "trio", "_pytest"}
-"""The packages whose subclasses of `BaseException` are no errors, but end a task, a timeout or a
-test.
+"""The packages that raise subclasses of `BaseException` for control flow, such as to cancel work or
+to skip a test. Those exceptions are not treated as errors.
 """
 
 

@@ -39,12 +39,15 @@ _DIRECTORY_FORMS = _ADDRESS_FORMS | {
     "a variable that was not expanded": r"^(?!\.{0,2}/).*(\$[({]|\{\{)|^%\w+%$",
     "a malformed URL": rf"^({_LOG}|https?|grpc|tcp)//|^{_LOG}:",
 }
-"""Patterns for texts that are refused as a new data directory. They are the addresses of databases,
-and other likely mistakes that are still allowed as the name of a file.
+"""Patterns for texts that are refused as the path of a new data directory, each under its
+description. They match the addresses of databases, and mistakes such as an unexpanded
+`${VARIABLE}`. The path of a file is checked only against `_ADDRESS_FORMS`.
 """
 
 _OF_A_NODE = ("log", "snapshots", "STATE", "STATES", "state_machine", "upgrade-in-progress")
-"""A directory with one of these names may be a data directory, of any release, or its remains."""
+"""The names of files and folders that nodes of any release create in a data directory. A directory
+that contains one of them may hold a node's data.
+"""
 
 
 def expanded(text: str) -> str:

@@ -163,10 +163,14 @@ class LoopThread:
         """
         self._inbox: list[Callable[[], object]] = []
         self.awaited: set[object] = set()
-        """The calls with a timeout that async callers await, also before this thread has them."""
+        """The calls with a timeout for which async callers are waiting now. It includes calls that
+        have not reached the background thread yet, so that a connection can tell whether any call
+        is still under way.
+        """
         self._unsent: dict[object, list[Any]] = {}
-        """The calls and answers that an event loop has gathered in its present iteration, to send
-        them to another loop together.
+        """The calls or answers that wait to be passed to another thread's event loop, by
+        destination. `_after_turn` collects them for one iteration of the sending loop, so that the
+        other thread is woken only once.
         """
 
     def start(self) -> None:
@@ -311,9 +315,10 @@ class LoopThread:
         """Learn of an error that a caller is about to raise; a subclass may extend its message."""
 
     def _after_turn(self, send: Callable[..., None], callers: object, item: object) -> None:
-        """Queue an item, and pass all items of this iteration of the running loop to `send`.
+        """Collect a call or an answer that has to go to another thread's event loop.
 
-        Sending them together wakes the other thread only once.
+        After the present iteration of the running loop, `send(callers, items)` gets all collected
+        items at once. That wakes the other thread only once.
         """
         key = send, callers
         if key not in self._unsent:

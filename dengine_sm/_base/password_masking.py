@@ -38,7 +38,11 @@ patterns are greedy, because users forget to escape special characters.
 
 
 def masked(value: Any, cls: Any = None) -> Any:
-    """Return a value without its secrets; `cls` is the attrs class that a table stands for."""
+    """Return a configuration value with its secrets masked, also inside dicts and lists.
+
+    If the value is a dict of settings, `cls` may be the attrs class that declares those settings,
+    and marks some of them as secret.
+    """
     if isinstance(value, Mapping):
         return {
             name: HIDDEN if _is_secret(cls, name, one) else masked(one, _type_of(cls, name))
@@ -141,9 +145,9 @@ _WORDS = (
 _USER_INFO = (
     r'(:\\?/\\?/)(?:([^\s/:?#["]*:)(?!\d+\\?[/?#])(?:(?!:\\?/\\?/|",)\S)*|[^\s/:?#"]+)(?=@)'
 )
-"""Matches the password in a URL, or a user name without a password, which may be a token. Users
-forget to escape `@` and `/`, so a password ends at the last `@`. Only digits before a path count as
-a port.
+"""Matches the password in a URL. If there is none, it matches the user name, which may be a token.
+Users forget to escape `@` and `/`, so a password extends to the last `@`. The exception is a text
+such as `http://host:80/a@b`, where the digits after the colon are taken for a port.
 """
 _ESCAPED_USER_INFO = r"(?i)(%3A%2F%2F)(?:(?!%2F)[^\s&])+(?=%40)"
 _PARAMETER = (

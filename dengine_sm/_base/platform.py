@@ -123,10 +123,11 @@ def _path_of(fd: int) -> str:
 
 
 def signal_at_parent_death(number: int) -> Callable[[], object]:
-    """Return a function after which its caller gets a signal when its parent dies (Linux only).
+    """Return a `preexec_fn` that makes a child process get a signal when its parent dies.
 
-    Pass it to `subprocess.Popen` as `preexec_fn`; it takes no lock, so it is safe beside threads.
-    Linux sends the signal when the thread that started the child ends. Elsewhere it does nothing.
+    Pass it to `subprocess.Popen`. It takes no lock, so it is safe in a program with threads. Linux
+    sends the signal `number` when the thread that started the child ends. On other systems, the
+    function does nothing.
     """
     return _prctl(_PR_SET_PDEATHSIG, number)
 

@@ -39,10 +39,11 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
 
 
 def without_stack(text: str, frames: TracebackType | None) -> str:
-    """Remove a stack from a traceback's text if the rebuilt `frames` print the same lines.
+    """Remove the stack from the text of another process's traceback, so that it is not shown twice.
 
-    The frames show this computer's source lines. If those differ from the original lines, the text
-    keeps its stack.
+    `frames` is the traceback object that was rebuilt from the text, and Python prints it too. It
+    shows this computer's source lines. If those differ from the lines in the text, the text keeps
+    its stack.
     """
     printed = _MARKS.sub("", "".join(traceback.format_tb(frames)))
     for stack in reversed([*_STACK.finditer(text)]):

@@ -9,22 +9,25 @@ import time
 from dengine_sm._base.greenlets import stay_in
 
 _UNPOLLED_TURNS, _UNPOLLED_S = 8, 0.1
-"""The most iterations and seconds for which a busy event loop may skip polling its sockets. The
-loop also polls after a long iteration.
+"""To save time, a busy event loop may run short iterations without polling its sockets. It polls
+again after this many iterations or seconds at the latest.
 """
 _SHORT_TURN_S = 0.001
-"""An iteration of the event loop that takes less than this counts as short. It is measured in CPU
-time, because an iteration may have spent most of its time waiting for the GIL.
+"""After an iteration that took less than this, a busy event loop may skip polling its sockets. It
+is measured in CPU time, because an iteration may have spent most of its time waiting for the GIL.
 """
 
 
 def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
-    """Return a selector that never wakes its loop in a forked child.
+    """Return the selector for a new event loop of this library.
+
+    In a forked child, the selector blocks forever. Under gevent, the loop would otherwise go on
+    running there.
 
     Args:
-        skips_polls: lets a few short iterations of the loop share one poll. asyncio polls before
-            each iteration, also where one coroutine only passes a command to the next. A poll
-            releases the GIL, which a busy thread then keeps for a whole switch interval.
+        skips_polls: lets a busy loop run a few short iterations without polling its sockets.
+            asyncio normally polls before each iteration. Each poll releases the GIL, and another
+            busy thread may then keep the GIL for milliseconds.
     """
     pid = os.getpid()
 

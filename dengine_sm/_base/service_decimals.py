@@ -11,8 +11,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 
 SERVICE_CONTEXT: ContextVar[decimal.Context | None] = ContextVar("service decimals", default=None)
-"""The `decimal` context that the program had when it started its service. `connect` sets it in its
-background thread; otherwise a node sets it for its own asyncio tasks.
+"""The `decimal` context (precision and rounding) that the program had when it started its service.
+Timers and tasks use it, because they have no caller whose context they could use. `connect` sets it
+in its background thread; without `connect`, the node sets it.
 """
 
 

@@ -34,7 +34,10 @@ def short_traceback(error: BaseException) -> str:
 
 
 def _frames(error: BaseException) -> list[str]:
-    """Format up to three frames: where a user's code was entered, was left, and the error arose."""
+    """Format the most useful frames of an error's traceback, which are at most three.
+
+    They are the first and the last frame in the user's code, and the frame that raised the error.
+    """
     stack, lines = [*walk_tb(error.__traceback__)], []
     own_line = running_at(stack)
     outside = [one for one in stack if running_at([one])]

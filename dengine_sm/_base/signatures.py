@@ -49,7 +49,10 @@ def attribute(owner: object, name: str) -> Any:
 
 
 def class_of(owner: object) -> type:
-    """Return the class of an object; for an adapter, the class of the user's object in it."""
+    """Return the class of an object, or the user's class if the object is this library's wrapper.
+
+    A wrapper around a user's state machine names that class in `__adapted_class__`.
+    """
     return (attribute(owner, "__dict__") or {}).get("__adapted_class__") or type(owner)
 
 

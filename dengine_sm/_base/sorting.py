@@ -10,13 +10,16 @@ RUN = 8192
 """How many keys are sorted at once. `sorted` holds the interpreter lock for about 2 ms for these.
 """
 _SAMPLED = 32
-"""How many keys of each sorted run are sampled to choose the bounds of the merged parts."""
+"""How many keys `sorted_parts` samples from each sorted batch. The samples divide all keys into
+ranges of about equal size.
+"""
 
 
 def sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
-    """Yield keys in order, in parts of about `RUN`, so that other threads run in between.
+    """Sort many keys, and yield them in order, in lists of about `RUN` keys.
 
-    This is a sample sort: each part takes the same key range from all sorted runs.
+    One large call of `sorted` would block all other threads. So this sorts batches of `RUN` keys,
+    and then merges the batches one key range at a time (a sample sort).
     """
     rest, step = iter(keys), RUN // _SAMPLED
     runs = [*iter(lambda: sorted(islice(rest, RUN)), [])]

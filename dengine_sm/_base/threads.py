@@ -96,7 +96,10 @@ class Worker:
         return not self._unsettled
 
     def unblock(self, most_threads: int) -> None:
-        """Add a thread beyond the usual number, if a function is waiting for one."""
+        """Add a thread if a submitted function is waiting because all threads are busy.
+
+        The pool may then exceed its normal size, up to `most_threads`.
+        """
         if len(self._threads) < min(self._unsettled, most_threads):
             self._add_thread()
 

@@ -6,7 +6,11 @@ _EARLY_S = 0.002
 
 
 def until_tick(period_s: float) -> float:
-    """Return the seconds until the running loop's next multiple of a period."""
+    """Return how long to sleep until the event loop's clock reaches the next multiple of a period.
+
+    Periodic jobs that sleep for this time wake up together, which saves CPU time. Each loop shifts
+    the multiples by an offset of its own.
+    """
     loop = asyncio.get_running_loop()
     # Each loop has a phase of its own, so that the threads of a process do not all wake at once.
     phase_s = hash(loop) % 997 / 997

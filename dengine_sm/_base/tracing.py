@@ -51,7 +51,10 @@ def carrier_in(headers: object) -> Carrier:
 
 @contextmanager
 def under(parent: Carrier) -> Iterator[None]:
-    """Make the span in a carrier current for the block; if it is empty, new spans begin a trace."""
+    """Make the spans that the block creates children of the span in the trace headers `parent`.
+
+    If `parent` is empty, those spans begin a new trace.
+    """
     if not is_on():
         yield
         return

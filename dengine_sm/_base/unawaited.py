@@ -17,20 +17,26 @@ from typing import Any, NamedTuple, TypeVar, cast
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _BEGIN_S, _POLL_S = 0.5, 0.002
-"""How long `settle` waits for a command to begin before it looks for reference cycles."""
+"""How long `TaskCalls.settle` waits for the coroutines of a task's commands to be awaited, and how
+often it checks meanwhile.
+"""
 
 
 class Call(NamedTuple):
-    """A call of a connection, without its arguments."""
+    """Describes a call of an async connection's method, for the report that it was never awaited.
+
+    `text` leaves out the arguments, which may hold a user's data.
+    """
 
     text: str
     is_command: bool
 
 
 class TaskCalls:
-    """Tracks the async calls that one attempt at a task has created but not yet awaited.
+    """Notices when one run of a task calls an async connection and forgets to await the call.
 
-    Any thread may use it. A call is dropped if its coroutine is deleted before it has begun.
+    Such a call counts as dropped once its coroutine is deleted without having begun. Any thread may
+    use this object.
 
     Args:
         on_late_drop: is called with each call that is garbage-collected unawaited after `end`. The
@@ -52,10 +58,11 @@ class TaskCalls:
         return any(one.is_command for one in self.waiting.copy().values())
 
     def settle(self) -> None:
-        """Wait briefly for unawaited commands to begin, and collect garbage if some do not.
+        """Find out whether the task has forgotten the commands that it has not awaited yet.
 
-        The collection drops each command that only a reference cycle keeps alive. A command that is
-        still waiting afterwards is in use: an event loop, for example, has yet to begin it.
+        This waits briefly for their coroutines to begin. If some do not, it runs the garbage
+        collector, which reveals the forgotten coroutines that only a reference cycle keeps alive. A
+        coroutine that survives is still in use, for example by an event loop that will run it.
         """
         end_s = time.monotonic() + _BEGIN_S
         while self._has_waiting_command():
