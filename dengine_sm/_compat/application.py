@@ -52,7 +52,10 @@ _DUPLICATE: Any = old.Outcome.DUPLICATE
 
 
 class _WriteFailedError(StateMachinePoisonedError, StorageError):
-    """Refuses calls after a disk error; it has the error class of each version of the contract."""
+    """The error that every call raises after a write to the disk has failed.
+
+    It has two base classes, so that code for the old and for the present contract can catch it.
+    """
 
 
 @attrs.define
@@ -72,7 +75,11 @@ class _State:
         return ApplyResult(index, outcome, value)
 
     def dump(self, format: str) -> Iterator[bytes]:
-        """Ask the application for its records now, and return an iterator that encodes them."""
+        """Return the state as encoded items: a header, and then each record of the application.
+
+        The application's `dump` is called at once, but the records are encoded only during the
+        iteration.
+        """
         header = [format, [self.last.term, self.last.index], self.time_ms]
         return map(encode, chain([header], map(bytes, self.application.dump())))
 

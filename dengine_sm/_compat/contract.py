@@ -20,9 +20,10 @@ class Durability(enum.Enum):
 
 
 def survives_of(durability: Durability) -> Survives:
-    """Translate an old `Durability` to `Survives`.
+    """Translate a machine's deprecated `Durability` into what its stored state `Survives`.
 
-    The result is never `POWER_LOSS`, since it is always safe for the node to rebuild the state.
+    The result is at most `KILL`. After a power loss, the node therefore rebuilds the state from the
+    log, which is always safe.
     """
     return Survives.NOTHING if Durability(durability) is Durability.TRANSIENT else Survives.KILL
 
@@ -35,7 +36,10 @@ def not_transient(_: object, attribute: attrs.Attribute[Durability], value: Dura
 
 
 class Outcome(enum.Enum):
-    """The old outcome of an entry that was applied before; a node never repeats an entry."""
+    """The deprecated outcome `DUPLICATE`, for an entry that a machine is given a second time.
+
+    A node never does that, so only code that calls `apply_chunk` itself can see this outcome.
+    """
 
     DUPLICATE = "duplicate"
 

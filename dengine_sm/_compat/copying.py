@@ -24,7 +24,8 @@ from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.snapshots import SnapshotStore
 
 _MARKER = "dengine-sm-copy.lock"
-"""The name of a file that tells the work directory of a killed copy from a directory of the user.
+"""The name of a file that marks a work directory as created by `copy_state`. If a copy was killed,
+the next copy may clear a directory with this file, but never a directory of the user.
 """
 _ADVICE = "to change a node's backend, set [state_machine] backend and restart it"
 

@@ -64,4 +64,7 @@ class CertificateError(PluginError):
 
 
 class SessionBusyError(CommitLogError):
-    """A session's earlier command is unsettled. Sessions now queue their commands."""
+    """A command was proposed in a session whose previous command had no known outcome yet.
+
+    This is no longer raised, because a session now queues its commands.
+    """

@@ -83,10 +83,11 @@ class _Model:
 
 
 class _NeverAdvanced:
-    """Wraps a machine, and caps the id that is passed to `update_last_applied` at the applied id.
+    """Wraps an old machine, so that `update_last_applied` cannot move it past the applied entries.
 
-    Version 1 of the contract obliged a machine to accept a higher id, which today's checks would
-    report. No node passes a higher id. `persist_last_applied` is capped in the same way.
+    Version 1 of the contract required a machine to accept such a higher log id, but today's kit
+    would report that as a fault. No node passes a higher id, so the wrapper lowers it to
+    `last_applied()`. It does the same for `persist_last_applied`.
     """
 
     def __init__(self, create: Callable[[Path], Any], directory: Path) -> None:
@@ -166,9 +167,10 @@ def _require_atomic_read(subject: Any) -> None:
 
 
 def _old_promise(cls: Any, subject: Subject) -> Survives | None:
-    """Return the `Survives` that an old test class promises by its `durability` or the default.
+    """Return which failures the state must survive in a test class for the first preview's kit.
 
-    The result is None if the class, its workload and its machine use nothing of the old API.
+    That is a power loss, unless the class declares its `durability` as transient. The result is
+    None if the class, its workload and its machine use nothing of the old API.
     """
     machine = None
     # A failure to create the machine is left for the kit's checks to report.
@@ -198,7 +200,7 @@ def _load(load: Callable[[], Subject], survives: Survives) -> Subject:
 def conformance_subject(
     self: object, open_state_machine: object, request: pytest.FixtureRequest
 ) -> Any:
-    """Return the fixture `subject`."""
+    """Return the fixture `subject` under its deprecated name, with a warning."""
     warn("the fixture conformance_subject", "use subject")
     return request.getfixturevalue("subject")
 

@@ -50,7 +50,7 @@ def pinned(self: Any) -> Any:
 
 
 def unpin(self: Any, view: Any) -> None:
-    """Do nothing: a pinned machine is a copy."""
+    """Do nothing: the `view` that `pinned` returns is a plain copy, which needs no release."""
 
 
 def upgraded(self: Any, target: Any) -> Any:
@@ -65,5 +65,8 @@ def upgraded(self: Any, target: Any) -> Any:
 
 
 def settle(self: Any) -> Iterator[None]:
-    """Yield nothing: values are converted when they are read."""
+    """Do nothing, and return an empty iterator.
+
+    This method used to convert stored values after an upgrade. They are now converted when read.
+    """
     return iter(())

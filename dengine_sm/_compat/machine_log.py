@@ -46,7 +46,10 @@ logger = logging.getLogger("dengine_sm.application")
 
 class _ExactSessions(Sessions):
     def must_move(self, used_ms: int, elapsed_ms: int, most: int) -> bool:
-        """Always move a used session to the end, so sessions stay in the exact order of use."""
+        """Return True, so that every use of a session makes it the most recently used session.
+
+        The present code skips some of these updates, but an old log relies on the exact order.
+        """
         return True
 
 
@@ -65,7 +68,8 @@ class Replay(Evaluation):
     def apply(self, block: EntryBlock, start: int, applying: Applying) -> int:
         """Apply a block's entries from `start` on, and return the position of the next entry.
 
-        This stops after the entry at which the log switches from calls to effects.
+        An old log stores calls, which are run again here, whereas the present format stores their
+        effects. This stops after the entry that switches the log to the present format.
         """
         progress, at, times = applying.progress, start, None
         while at < len(block) and not progress.switched_at:
@@ -117,9 +121,9 @@ class Replay(Evaluation):
             self.timers.run(number, timers.pop(number), (self._index, number))
 
     def _hear(self, node: str, version: int, oldest: int = 0) -> None:
-        """Record the versions that a node announces, and upgrade to the newest that all nodes have.
+        """Apply a log entry in which a node announces which versions of the class it can run.
 
-        Only the nodes that are still live count.
+        If all live nodes can now run a newer version, the state is upgraded to it.
         """
         nodes = schema_agreement.record_heartbeat(
             self.rows, node, self.elapsed_ms, {version: b""}, oldest
@@ -134,7 +138,10 @@ class Replay(Evaluation):
             self.follow_schema()
 
     def run_call(self, call: Call, seed: tuple[int, ...]) -> Answer:
-        """Run a call, unless the log says that some node lacks its version."""
+        """Run a logged call again, or reject it if its version of the class was not allowed.
+
+        A version is allowed if every node has announced in the log that it can run that version.
+        """
         cls = self.scope.binding.cls
         if call.version != cls.version:
             oldest = max((one[2] for one in layout.read(self.rows, NODES, {}).values()), default=0)
@@ -155,9 +162,10 @@ class Replay(Evaluation):
         return self.sessions.add(self._index, self.elapsed_ms)
 
     def check_failure(self, error: BaseException, operation: Operation[Any, Any, Any]) -> None:
-        """Stop the replay at an error that the call cannot have had when it first ran.
+        """Stop the replay if a call has failed for a reason outside the log, such as a full disk.
 
-        Treating such an error as the call's outcome would change the history.
+        The call did not fail in that way when it first ran. Recording the error as its outcome
+        would give another state than the original.
         """
         super().check_failure(error, operation)
         if isinstance(error, KeyboardInterrupt | ConversionFailed):

@@ -89,7 +89,10 @@ def _fill(scope: Scope, name: str, items: Any) -> None:
 
 
 def encoded_field(machine: Any, name: str) -> bytes | None:
-    """Encode a field as the blocks of an old snapshot; None if the machine has no such field."""
+    """Encode one field of a `Machine` as the second 0.1 preview stored it in a snapshot.
+
+    The result is None if the machine has no such field.
+    """
     if (field := machine.fields.get(name)) is None:
         return None
     held, encoders = getattr(machine, name), [released_codec(one).encode for one in field.types]

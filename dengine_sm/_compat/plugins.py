@@ -25,7 +25,11 @@ _NO_OPTIONS = NoOptions()
 
 @attrs.frozen
 class OldFactory:
-    """Wraps an old backend's factory, which always takes options, with the old declarations."""
+    """The factory of a backend that was written for the first 0.1 preview.
+
+    It passes options to `create` even if the caller gives none. It also keeps the settings that
+    `Backend` took in that preview, such as `durability`.
+    """
 
     create: Callable[[Path, Any], StateMachine]
     durability: Durability | Callable[[Any], Durability] = Durability.ON_FLUSH
@@ -41,7 +45,7 @@ class OldFactory:
         return self.durability(options) if callable(self.durability) else self.durability
 
     def survives_with(self, options: Any) -> Survives:
-        """Return what the state survives with these options."""
+        """Return which failures the backend's stored state survives if it has these options."""
         return survives_of(self.durability_for(options))
 
 

@@ -13,7 +13,9 @@ from dengine_sm.errors import NotRunningError
 from dengine_sm.storage._memory import MemoryEngine, MemoryView
 
 _INTERNAL, _DATA, _COUNT = b"\0", b"\1", b"\2"
-"""The first byte of the engine's keys for bookkeeping rows, users' rows, and the count of rows."""
+"""The key prefixes that keep three kinds of row apart in one engine: the machine's own bookkeeping,
+the data that clients store, and the number of data rows.
+"""
 
 
 def _count(rows: MemoryEngine | MemoryView) -> int:
@@ -89,11 +91,11 @@ class RamStore:
         self.__engine = None
 
     def get(self, key: bytes) -> bytes | None:
-        """Return a user's row, or None."""
+        """Return the value of a data key, or None."""
         return self.__rows().get(_DATA + key)
 
     def get_multi(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return several users' rows, at one point in time."""
+        """Return the value or None for each data key, all read at one point in time."""
         with closing(self.view()) as view:
             return view.get_multi(keys)
 
@@ -102,11 +104,11 @@ class RamStore:
         return self.__rows().get(_INTERNAL + key)
 
     def count(self) -> int:
-        """Count the users' rows."""
+        """Count the data rows, without the machine's own bookkeeping rows."""
         return _count(self.__rows())
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the users' rows in `[start, stop)`."""
+        """Yield the key and the value of each data row in `[start, stop)`."""
         with closing(self.view()) as view:
             yield from view.scan(start, stop)
 

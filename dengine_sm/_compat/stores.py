@@ -23,19 +23,22 @@ class WriteBatch:
 
 
 class KeyValueReader(Protocol):
-    """Reads two ordered maps: the users' rows and the bookkeeping."""
+    """Reads the two sorted maps of a key-value machine's storage.
+
+    One map has the data that clients store. The other has the machine's own bookkeeping rows.
+    """
 
     def get(self, key: bytes) -> bytes | None:
-        """Return a user's row, or None."""
+        """Return the value of a data key, or None."""
 
     def get_multi(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return several users' rows, at one point in time."""
+        """Return the value or None for each data key, all read at one point in time."""
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the users' rows in `[start, stop)`."""
+        """Yield the key and the value of each data row in `[start, stop)`."""
 
     def count(self) -> int:
-        """Count the users' rows."""
+        """Count the data rows, without the machine's own bookkeeping rows."""
 
     def get_internal(self, key: bytes) -> bytes | None:
         """Return a bookkeeping row, or None."""

@@ -254,7 +254,10 @@ def _finish(data_dir: Path) -> Path:
 
 
 def set_aside(data_dir: Path) -> None:
-    """Move the old files of a cluster's node away; its shared log has the converted state."""
+    """Move the files that the first 0.1 preview left in a cluster node's directory to a subfolder.
+
+    They are no longer needed, because the shared log has the converted state.
+    """
     if not _is_of_cluster(data_dir):
         return
     # IDENTITY is moved last, because the next start repeats these moves while that file is there.
