@@ -32,9 +32,13 @@ class Call(ABC):
     has_key = False
     """Whether the command has an idempotency key, and so can be repeated without a session."""
     is_task = False
-    """Whether a task makes the call, which then does not count as a command of its process."""
+    """Whether the call comes from a task. The election of the primary worker ranks processes that
+    send commands above those that only read, and the commands of tasks do not count for that.
+    """
     is_typed: ClassVar[bool] = False
-    """Whether this is a command of a `Machine`, whose rejections the queue can read."""
+    """Whether this is a command of a `Machine`. Its rejections have a known encoding, so the queue
+    can recognize those that call for a retry, such as an expired session.
+    """
 
     def __init__(self, command: bytes) -> None:
         self.command, self.began_s = command, time.monotonic()

@@ -46,7 +46,9 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
 _MAX_BATCH_BYTES = 1 << 20
 _MOST_OVERLAPPING = 64
 _GATHER_S = 0.002
-"""After a batch of several calls, the next batch waits this long for their callers' next calls."""
+"""The longest pause after a batch of several commands. Their callers are likely to call again at
+once, and the pause lets those new commands share one batch.
+"""
 
 
 class CommandQueue:
@@ -63,11 +65,16 @@ class CommandQueue:
         self._arrived: asyncio.Future[None]
         self._waiting: dict[Call, None] = {}
         self._aside: dict[asyncio.Task[object], list[Call]] = {}
-        """The calls that a task beside `run` has: it sends them, or pauses before their retry."""
+        """The calls that have left the queue for a separate asyncio task, by that task. The task
+        either sends them, or waits before it queues them for a retry.
+        """
         self._is_asleep = False
-        """Whether `run` waits for the future `_arrived`, and no caller has woken it yet."""
+        """Whether the sending coroutine `run` is waiting for new calls, so that `add` may have to
+        wake it.
+        """
         self._expected = 0
-        """While `_gather` collects a batch, the number of waiting calls that wakes `run`; else 0.
+        """The length of the queue that ends the brief pause in which `_gather` lets a batch fill
+        up. It is 0 outside that pause.
         """
         self.session_ids: set[int] = set()
         """The sessions that this connection has opened, and does not know to have expired."""
@@ -149,7 +156,11 @@ class CommandQueue:
             await cancel_all([*self._aside])
 
     async def _gather(self, count: int) -> None:
-        """Wait briefly for `count` further calls, unless a full batch waits already."""
+        """Wait briefly until `count` more calls are queued, so that they share the next batch.
+
+        `count` callers have just been answered, and are likely to call again. This does not wait if
+        the queue already has a full batch.
+        """
         with self._lock:
             # On a clock that a test has replaced, as freezegun does, the timer may never expire.
             if len(self._waiting) >= MAX_BATCH_COMMANDS or not isbuiltin(time.monotonic):
@@ -226,7 +237,10 @@ class CommandQueue:
             self._append([call for call in calls if not call.is_abandoned])
 
     def _set_aside(self, work: Coroutine[Any, Any, object], calls: list[Call]) -> None:
-        """Let a task beside `run` look after some calls, so that they delay no other call."""
+        """Run `work`, which sends or retries `calls`, in an asyncio task of its own.
+
+        The queue goes on sending other calls meanwhile.
+        """
         self._aside[task := asyncio.create_task(work)] = calls
         task.add_done_callback(self._aside.pop)
 

@@ -63,7 +63,8 @@ class CommandClient:
         self._path, self._timeout_s = path, timeout_s
         self._socket: socket.socket | None = None
         self._asking: socket.socket | None = None
-        """The connection of the last request if that was a query, for `interrupt_query`; else None.
+        """The socket on which the last request was sent, if that request was a query; otherwise
+        None. `interrupt_query` shuts this socket down, and so never interrupts a command.
         """
 
     def interrupt_query(self) -> None:
@@ -175,7 +176,11 @@ class SocketPool:
 
 
 def send_batch(client: CommandClient, prefix: bytes, commands: Sequence[bytes]) -> Outcomes | None:
-    """Make one blocking attempt to commit commands; return None if the socket has taken none."""
+    """Send commands to the primary worker once, and block until it has answered.
+
+    The result is None if it is certain that none of the commands has run, as when there is no
+    primary worker.
+    """
     try:
         answer = client.send(prefix + encode([*map(bytes, commands)]))
     except ProposalOutcomeUnknown as exc:
@@ -233,7 +238,10 @@ class CommandServer(asyncio.Protocol):
         raise NotImplementedError
 
     def _ask(self, query: bytes, may_be_stale: bool) -> None:
-        """Begin to answer a query. By default, its caller has to repeat it over gRPC."""
+        """Begin to answer a query; a subclass that can run queries overrides this.
+
+        This implementation replies `NOT_RUN`, so that the caller sends the query over gRPC instead.
+        """
         self._write(Answer.NOT_RUN)
 
     def write_outcomes(self, outcomes: Outcomes) -> None:

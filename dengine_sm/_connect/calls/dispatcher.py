@@ -19,26 +19,40 @@ from dengine_sm.errors import ClientError
 
 _INTERRUPTED_S = 3.0
 _REACH_S = 3.0
-"""Once a node runs, this is enough for a call to reach it, unless the call waits for a deploy."""
+"""How long `wait_for_calls` goes on waiting once the node that `serve()` starts is running. That is
+enough for a pending call to reach the node, unless the call waits for a deploy.
+"""
 _POLL_S = 0.002
-"""A close polls for the end of the calls under way, because an event would slow every call."""
+"""How often a closing connection checks whether the calls under way have ended. It polls, because
+signalling an event would slow down every call.
+"""
 _QUERY_SOCKETS = 32
-"""This many queries use the command socket at a time. Further queries go through the router."""
+"""The most sockets on which callers send queries straight to the primary worker at the same time.
+Any further query goes through the connection's background thread.
+"""
 
 
 class Reader(Protocol):
-    """Runs queries in the caller's process. These members serve a fork and a close."""
+    """An object that answers queries in the caller's process, without asking the node.
+
+    This protocol has only the members that a connection needs when it closes or its process forks.
+    """
 
     running: dict[object, None]
-    """The ids of the threads that run a query, and a token for each async query."""
+    """The queries that are running now, as a set. A blocking query is represented by the id of its
+    thread, and an async query by a unique object.
+    """
 
     @property
     def shared(self) -> object:
-        """The storage that the reader has opened beside the primary worker, or None."""
+        """The primary worker's database, if this reader has opened it read-only; otherwise None."""
 
     @property
     def has_plugin_open(self) -> bool:
-        """Whether a storage library has files open, which a forked child cannot open again."""
+        """Whether this reader has a backend's database open, such as RocksDB.
+
+        A child process that is forked meanwhile cannot open that database again.
+        """
 
     def release(self) -> None:
         """Close the storage; the next query opens it again."""
@@ -48,7 +62,10 @@ class Reader(Protocol):
 
 
 class Dispatcher(LoopThread):
-    """Runs a router in a background thread. A subclass adds the queries of its machine.
+    """Passes the calls of one connection from the callers' threads to a background thread.
+
+    In that thread, a `Router` sends them to the node, wherever the node runs. A subclass adds the
+    queries for its kind of machine.
 
     Args:
         router: a router that is not started yet.
@@ -129,13 +146,20 @@ class Dispatcher(LoopThread):
         return error.with_traceback(None)
 
     def note_failure(self, error: BaseException) -> None:
-        """Name an unreachable log in a caller's error, or note that the caller was interrupted."""
+        """Look at an error just before it is raised to the caller of a connection.
+
+        If the shared log is unreachable, that cause is added to the message. Ctrl-C or a
+        cancellation is passed on to `note_interrupt`.
+        """
         add_cause(error, self._directory)
         if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
             self.note_interrupt()
 
     def note_interrupt(self) -> None:
-        """Note that a caller was interrupted while the node starts, so a close may abandon that."""
+        """Note that a caller was interrupted, as by Ctrl-C, if this process is starting its node.
+
+        `close` then waits only briefly for that start to end.
+        """
         worker = self.worker
         # The first attempt imports and tries the machine before the node starts.
         if worker is not None and (worker.own.is_starting or not worker.has_looked.is_set()):
@@ -150,7 +174,11 @@ class Dispatcher(LoopThread):
                 self.run(self.router.election.finish_tasks())
 
     def wait_for_calls(self, successor: Dispatcher) -> None:
-        """Let the calls under way reach the node that `serve()` starts in another dispatcher."""
+        """Wait for the calls under way, before `serve()` replaces this dispatcher by `successor`.
+
+        Those calls may be waiting for the node that `successor` starts. The wait is limited, and
+        ends early if that start fails.
+        """
         end_s, worker = time.monotonic() + self._limit_s, successor.worker
         while self.awaited or self.router.has_calls or self._has_direct_calls():
             is_over = time.monotonic() > end_s or not successor.is_alive()
@@ -187,8 +215,8 @@ class Dispatcher(LoopThread):
             time.sleep(_POLL_S)
 
     def _has_direct_calls(self) -> bool:
-        """Tell whether a call is under way that bypasses the background thread.
+        """Tell whether any caller is using a socket to the primary worker from its own thread.
 
-        The router does not know such calls, so a close waits for them before it closes the router.
+        The background thread does not know about such calls, so `close` waits for them separately.
         """
         return self._command_socket.is_in_use or self.query_sockets.is_in_use

@@ -13,7 +13,10 @@ TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
 
 
 def failure(text: str, code: str, *, is_known: bool = True) -> ClientError:
-    """Return the error of a call without a result; `is_known` says that the call has not run."""
+    """Return the `ClientError` for a call that has got no result.
+
+    `is_known` is True if the call has certainly not run, and False if it may have run.
+    """
     doubt = "" if is_known else "; the command may or may not have run"
     return ClientError(text + doubt, code=code, outcome_known=is_known)
 
@@ -33,6 +36,9 @@ def as_from_server(error: Exception, *, writes: bool) -> ClientError:
 
 
 def command_error(error: BaseException) -> ClientError:
-    """Return the outcome of a command for which this process's node has raised an error."""
+    """Convert an exception that the node in this process raised for a command to a `ClientError`.
+
+    A cancellation means that the node has stopped, so the command's outcome is unknown.
+    """
     cause = error if isinstance(error, Exception) else ProposalOutcomeUnknown("the node stopped")
     return as_from_server(cause, writes=True)
