@@ -58,8 +58,12 @@ class NodeStatus(_Counted):
     replay_difference: str = attrs.field(default="", eq=False)
     """Names the first entry that a custom machine has replayed with another answer; else empty."""
     ready: bool = attrs.field(default=False, eq=False)
-    """Whether the node should get traffic. Unlike `/readyz`, this does not wait for the log, so
-    it shows an outage after some seconds, and the end of a refusal in a later status."""
+    """Whether the node should get traffic.
+
+    Unlike `/readyz`, this does not wait for an answer from the log. So it turns false only some
+    seconds after an outage has begun. After the log has refused a write, it turns true again only
+    in a later status, once a write has succeeded.
+    """
 
 
 @attrs.frozen
@@ -160,8 +164,9 @@ class StatusMethods:
     async def wait_ready(self) -> None:
         """Return when a command that is proposed now can be committed and applied.
 
-        A shared log commits a barrier for this, which needs a majority of its servers; callers at
-        the same time share it. After a refused append, an empty entry is appended.
+        On a shared log, this commits a read barrier, which needs a majority of the log's servers.
+        Concurrent callers share one barrier. If the log has refused the last write, this also
+        appends an empty entry, to test that writes work again.
 
         Raises:
             DEngineError: why the node is not ready.

@@ -45,28 +45,45 @@ class LastSnapshot:
     _applier: Applier
     _snapshotter: Snapshotter
     replayed_to: int = 0
-    """The log index up to which the node's start has replayed commands. Other code than this node's
-    may have acknowledged those commands.
+    """The log index up to which the node has replayed commands while it started.
+
+    An earlier edition of the code may have answered those commands, so the replay may have given
+    another state. The node therefore prefers to let another host take the snapshot.
     """
     is_left_to_worker: bool = False
-    """Whether the stop has left the snapshot to a worker that waits for the data directory."""
+    """Whether the stopping node took no snapshot, because another worker process is waiting to run
+    the node next. That worker decides again when it stops.
+    """
     has_left: bool = False
-    """Whether `leave` has succeeded, so that the snapshot exists or is left to another node."""
+    """Whether the method `leave` has returned without an error. The final state is then in a
+    snapshot, or another host or worker is going to save it.
+    """
     _joined: set[str] = attrs.Factory(set)
-    """The other nodes that were live at this node's start; empty if this node is declared as the
-    service.
+    """The names of the other nodes that were already running when this node started.
+
+    They show that this process may be a short script that has joined a running cluster, and need
+    not take a snapshot when it stops. The set stays empty in a process that is declared as the
+    service, as by `serve()`.
     """
     _began_s: float = attrs.Factory(time.monotonic)
 
     async def note_start(self) -> None:
-        """Record what the start has replayed and which hosts ran, before the node serves."""
+        """Remember how far the node has replayed the log, and which other nodes are running.
+
+        The start calls this once. When the node stops, `leave` uses both facts to decide whether
+        another host should take the snapshot.
+        """
         self.replayed_to = self._applier.received_to
         if (log := self._manager.abilities.cluster) is not None and not self._role.is_service:
             with suppress(DEngineError):  # without the list, this node takes its snapshot itself
                 self._joined = await log.other_nodes()
 
     async def leave(self) -> None:
-        """Take the snapshot of the stop, unless it exists or is left to another host or worker."""
+        """Take a final snapshot while the node stops, if one is needed.
+
+        None is needed if a snapshot already has the final state, or if another host or worker is
+        going to save that state.
+        """
         log, cluster, applier = self._manager.log, self._manager.abilities.cluster, self._applier
         hosts = await self._snapshotter.turns.leave()
         # Hosts that have stopped earlier rely on this snapshot to cover their commands too.
@@ -107,9 +124,10 @@ class LastSnapshot:
         return self._manager.exchange is not None and bool(self._manager.exchange.difference)
 
     async def keep_differing_state(self) -> None:
-        """Take a local snapshot if the hosts have answered differently and `leave` has failed.
+        """Save this host's state on its own disk, if it may be the only correct state.
 
-        This host's state may be the right one, and no replay would give it back.
+        That is so if the hosts have given different answers to a command, and the stopping node has
+        failed to publish its final snapshot. A replay of the log might not give this state again.
         """
         if self._differs and not self.has_left:
             logger.error(_UNPUBLISHED)

@@ -26,15 +26,22 @@ class NewestSnapshot:
         self._store = store
         self.snapshot: PublishedSnapshot | None = None
         self.before_interim: PublishedSnapshot | None = None
-        """The newest snapshot of the retained history, while a newer *interim* snapshot exists,
-        which only shortens a replay; otherwise None.
+        """The newest regular snapshot, if an interim snapshot has been taken after it; otherwise
+        None.
+
+        An interim snapshot only makes the next start faster, and the next snapshot replaces it.
+        Regular snapshots are kept as history.
         """
         self.installed: LogId | None = None
         """The id of the last entry in the snapshot that the node's start has verified and
         installed.
         """
         self.is_overdue = False
-        """Whether a snapshot was due at the start, or was deleted, and none was taken since."""
+        """Whether the node has to take a snapshot before it stops, at the latest.
+
+        This is set if a snapshot was already due when the node started, or if someone has deleted
+        the newest snapshot. The next snapshot clears it.
+        """
         self.previous_index = self.previous_regular_index = 0
         """The values that `index` and `regular_index` had before the newest snapshot."""
 
@@ -63,7 +70,7 @@ class NewestSnapshot:
         self.snapshot = next(iter(self._store.list()), None)
 
     def note_previous(self) -> None:
-        """Remember where the newest snapshots end, because another snapshot is about to follow."""
+        """Copy `index` and `regular_index` to the `previous_` attributes before a new snapshot."""
         self.previous_index, self.previous_regular_index = self.index, self.regular_index
 
     async def use(self, taken: PublishedSnapshot, *, is_interim: bool) -> None:

@@ -25,21 +25,29 @@ from dengine_sm.node._state.machine_manager import MachineManager
 from dengine_sm.snapshots import PublishedSnapshot
 
 _RETENTION_S = 10.0
-"""`polled_history` reads the retention at least this often, because the retention can change
-without a sign, as when a worker is killed.
+"""The longest time for which `polled_history` caches the setting of how much history to keep.
+
+The cache is not told of every change of that setting. For example, it is not told when a worker
+with its own setting is killed.
 """
 _SMALL_BYTES = 1 << 20
-"""A stop keeps a log below this size whole, in one file. The limit is small, because every start
-reads all of that file.
+"""The size below which the log is kept complete, in one file, when a node stops and takes a
+snapshot.
+
+The limit is small, because every start reads that whole file.
 """
 _KEPT_AT_STOP = 16
-"""The most snapshots that are kept after a stop without a retention; fewer are kept if they exceed
-`min_log_bytes`.
+"""The most snapshots that are kept when a stopping node adds one, if no retention is configured.
+
+Fewer are kept if they and the log after them are together larger than `min_log_bytes`.
 """
 
 
 class Purger:
-    """Applies the retention of one run of a node, and tells a shared log how much to keep."""
+    """Deletes the old snapshots and log entries that the configured retention no longer needs.
+
+    A shared log deletes its own history, and asks this object how much to keep.
+    """
 
     def __init__(
         self, manager: MachineManager, newest: NewestSnapshot, role: Role, config: NodeConfig
@@ -49,11 +57,13 @@ class Purger:
         self.history = role.history or (lambda: config.history)
         """Returns the retention that this node is configured with; it may read files."""
         self.purgeable: Callable[[int], int] = lambda index: index
-        """Is given the log index up to which the node wants to purge, and returns the index that
-        the backup allows.
+        """A function that limits a purge, so that entries which the backup still lacks are kept.
+
+        It gets the log index up to which the node wants to purge, and returns that index or a lower
+        one.
         """
         self.is_last = False
-        """Whether the node has begun the snapshot of its stop."""
+        """Whether the node is stopping, and has begun to take its final snapshot."""
         self._polled: tuple[object, float, HistorySection] = None, -math.inf, HistorySection()
         """The cache of `polled_history`: the value of `Role.history_version`, the time of the last
         read, and the retention that was read.
@@ -62,7 +72,7 @@ class Purger:
         """How many `with` blocks of `least_history` are running; each belongs to a requested purge.
         """
         self.space: StoreSpace | None = None
-        """The part of a shared log that watches how full its store is."""
+        """The object that watches how full the database of a shared log is; None for other logs."""
         self._cluster = log = manager.abilities.cluster
         if log is not None:
             self.space = log.store_space()
@@ -91,7 +101,10 @@ class Purger:
 
     @contextmanager
     def least_history(self) -> Iterator[None]:
-        """Let the snapshots within the block delete all history that they can."""
+        """Ignore the configured retention during a `with` block, for a purge that was requested.
+
+        Each snapshot that is taken in the block then deletes as much history as possible.
+        """
         self._purges += 1
         try:
             yield
@@ -99,7 +112,11 @@ class Purger:
             self._purges -= 1
 
     def keeps_whole_log(self) -> bool:
-        """Tell whether a stop leaves a small log in one file, so that edited code can replay it."""
+        """Tell whether the final snapshot of a stopping node should leave the log as it is.
+
+        That is so for a small, complete log without a configured retention. Edited code that cannot
+        load the snapshot can then still replay the log from its first entry.
+        """
         is_plain_stop = self.is_last and self.retention() == HistorySection()
         is_small = self._log.bytes_since(0) < min(_SMALL_BYTES, self.min_log_bytes)
         return is_plain_stop and is_small and self._log.first_index == 1
@@ -123,7 +140,12 @@ class Purger:
         manager.forget_answers(self._newest.previous_index)
 
     def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
-        """Return how many snapshots are retained now; `log/_retention.py` describes `starts`."""
+        """Return how many of the newest snapshots have to be kept.
+
+        `starts` has a pair for each snapshot, newest first: its age in seconds, and its size
+        together with all newer snapshots and entries. A complete log adds a last pair for the empty
+        state. `is_extra` says that the newest snapshot was taken only to shorten a replay.
+        """
         limits = self.retention()
         # The snapshot of a stop, or one that only shortens a slow replay, is no reason to purge.
         if (is_extra or self.is_last) and limits == HistorySection():
@@ -141,7 +163,10 @@ class Purger:
             yield 0, size_bytes + self._log.bytes_since(0)
 
     def _wanted(self, stored: HistorySection) -> Wanted:
-        """Return what a full store has to keep, given the retention that its log stores."""
+        """Return how much history a shared log must keep when it has to free space in its database.
+
+        `stored` is the retention that is recorded in the shared log itself.
+        """
         if self._purges:
             return Wanted(HistorySection(), is_purge=True)
         if self._role.is_temporary:
@@ -150,7 +175,10 @@ class Purger:
         return Wanted(limits, self._newest.size_bytes, self.min_log_bytes)
 
     def _count_published(self, times_ms: Sequence[int]) -> int:
-        """Return how many snapshots of a shared log are retained, given when they were taken."""
+        """Return how many of the snapshots in a shared log have to be kept.
+
+        `times_ms` has the time at which each of those snapshots was taken.
+        """
         if self._role.is_temporary and not self._purges:
             return len(times_ms) + 1
         newest, log = self._newest, self._cluster

@@ -27,8 +27,10 @@ from dengine_sm.storage._machine import damage_in
 _POLL_S = 0.5
 _RETRY_S = 30.0
 _PUBLISH_S = 300.0
-"""The least time after a published snapshot before a slow replay publishes another one. etcd keeps
-every snapshot until it compacts.
+"""The least time since the last upload before a snapshot that only shortens a replay is uploaded to
+the shared log too.
+
+Frequent uploads would fill etcd, which keeps even deleted snapshots until it compacts.
 """
 
 logger = logging.getLogger("dengine_sm.snapshots")
@@ -98,7 +100,11 @@ class SnapshotSchedule:
                 await asyncio.sleep(_RETRY_S)
 
     async def _take_due(self) -> None:
-        """Take a periodic snapshot; unless replicas are compared, one host does so for all."""
+        """Take the periodic snapshot that is due.
+
+        If the hosts compare their snapshots to notice diverged states, every host takes one.
+        Otherwise one host takes the snapshot, and the others download it.
+        """
         snapshotter = self._snapshotter
         is_compared = not self._manager.is_custom or is_reproducible(self._manager.target())
         log = None if is_compared else snapshotter.turns.log
@@ -117,7 +123,10 @@ class SnapshotSchedule:
             await snapshotter.take(is_alone=log is not None)
 
     async def _may_publish(self) -> bool:
-        """Tell whether a snapshot that only shortens the replay goes to the shared log."""
+        """Tell whether a snapshot that is due to a slow replay is uploaded to the shared log.
+
+        If not, the snapshot stays on this host, where it only makes the next start faster.
+        """
         abilities = self._manager.abilities
         # Published snapshots count for the retention, and frequent ones would displace the history.
         if abilities.shared is None or self._snapshotter.purger.retention() != HistorySection():
@@ -127,9 +136,10 @@ class SnapshotSchedule:
         return time.monotonic() - self._snapshotter.marked_s >= _PUBLISH_S
 
     async def shorten_replay(self) -> None:
-        """Take a snapshot if the next primary worker's replay would take longer than that.
+        """Take a snapshot if that lets the next primary worker start sooner.
 
-        The primary worker calls this just before it stops its node, which still serves.
+        That is so if replaying the log would take longer than saving the state. The present primary
+        worker calls this just before it stops its node, which still serves.
         """
         snapshotter = self._snapshotter
         async with self._manager.snapshotting:
@@ -142,9 +152,11 @@ class SnapshotSchedule:
                 logger.warning("no snapshot was taken, the log is kept: %r", exc)
 
     async def take_overdue(self) -> None:
-        """Before a stop, replace a deleted snapshot, or take a snapshot that was due at the start.
+        """Before the node stops, take a snapshot that `run` has not got round to.
 
-        Without this, a program whose runs are all shorter than a poll would never take a snapshot.
+        That is a snapshot that was already due when the node started, or one that replaces a
+        deleted snapshot. `run` looks only every half second, so a program that always ends sooner
+        would otherwise never take a snapshot.
         """
         manager, newest = self._manager, self._snapshotter.newest
         if not manager.log.is_shared:

@@ -40,10 +40,11 @@ logger = logging.getLogger("dengine_sm.snapshots")
 
 
 class Snapshotter:
-    """Takes a snapshot on request, and then has the history before it purged (NODE-9).
+    """Takes the snapshots of a node, and purges the history that they make unnecessary (NODE-9).
 
-    A temporary node publishes the state of a custom machine only on request, because the code of
-    such a node may be edited.
+    On a shared log, all nodes normally take a snapshot at each snapshot mark. A temporary node of a
+    custom machine does so only if its own caller has asked: it may run edited code, whose state the
+    other hosts should not load.
     """
 
     def __init__(
@@ -57,7 +58,11 @@ class Snapshotter:
         self.turns, self._trials = Turns(manager, applier), Trials(manager, applier.on_damage)
         self._files = manager.abilities.local_files
         self._saved_work_s = self._work_at_mark_s = 0.0
-        """The values of `Applier.work_s` at the newest snapshot and at the newest snapshot mark."""
+        """The total time spent on applying commands (`Applier.work_s`), as it was at the newest
+        snapshot and at the newest snapshot mark.
+
+        The time spent since the snapshot is an estimate of how long a replay would take.
+        """
         self.marked_s = time.monotonic()
         """When the newest snapshot mark was read, by `time.monotonic`. It stands in for the age of
         the newest snapshot on a shared log that cannot tell that age.
@@ -115,7 +120,10 @@ class Snapshotter:
         return newest.metadata if (newest := self.newest.regular) else None
 
     async def require(self, index: int) -> None:
-        """Take a snapshot that reaches `index`; after a failure, `SnapshotSchedule` retries."""
+        """Take a snapshot that includes the entry `index`, after the machine's version has changed.
+
+        A failure is only logged. The snapshot then stays due, so `SnapshotSchedule` tries again.
+        """
         self.required_index = index
         await self.announce_extra()
         await self.cover(index)
@@ -136,9 +144,11 @@ class Snapshotter:
         return await self.take(is_alone=True)
 
     async def announce_extra(self) -> None:
-        """Tell all nodes of a shared log that the next snapshot is no reason to purge history.
+        """Tell all nodes of a shared log to keep more history than usual after the next snapshot.
 
-        Any node may upload that snapshot and purge the log after it, so all nodes have to know.
+        That snapshot is an extra one, for a stop, a change of version or a slow replay, and should
+        not push older snapshots out. All nodes have to know, because any of them may upload it and
+        then purge the log.
         """
         if (log := self._manager.abilities.cluster) is not None:
             await log.announce_extra_mark()
@@ -236,10 +246,11 @@ class Snapshotter:
             raise
 
     def _decline(self, index: int) -> None:
-        """Tell a node of the next version that this host takes no snapshot at a snapshot mark.
+        """Announce that this host takes no snapshot at the snapshot mark at log index `index`.
 
-        That node then stops waiting, and may ask again. So the notice waits until this host writes
-        no other snapshot, during which it would skip the next snapshot mark too.
+        During an upgrade, a node with the new code may be waiting for that snapshot. It then stops
+        waiting, and may ask again. The announcement is delayed until this host has finished any
+        snapshot that it is writing, because it would skip the repeated request too.
         """
 
         async def when_idle(log: ClusterLog) -> None:
@@ -250,7 +261,10 @@ class Snapshotter:
             self._spawn(when_idle(self.turns.log))
 
     async def skip_mark(self) -> None:
-        """Skip the present snapshot mark, so that the uploading node does not wait for this one."""
+        """Tell the other nodes that this node takes no snapshot at the snapshot mark just reached.
+
+        The node that uploads the snapshot then does not wait for this node's checksum.
+        """
         self._skip(self._manager.applied.index)
 
     def _skip(self, index: int) -> None:

@@ -68,8 +68,10 @@ class Trials:
         self._manager, self._on_damage = manager, on_damage
         self._source = source = manager.source
         self._is_separate = False if source.destroys or source.shares_state else None
-        """Whether each instance of the machine keeps a separate state in its own directory; None
-        until a trial install has shown that.
+        """Whether two instances of the machine have independent states; None while that is unknown.
+
+        A snapshot is tested by loading it into a second instance. That is not safe if the instances
+        share their data, as on a database server.
         """
         self._not_checked = ""
 

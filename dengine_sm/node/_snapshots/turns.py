@@ -24,8 +24,10 @@ from dengine_sm.node._state.machine_manager import MachineManager
 
 _POLL_S = 0.2
 _SILENCE_S = 30.0
-"""How long a saving host keeps its turn without a heartbeat. A `save` that holds the GIL stops the
-heartbeat of a host that is alive.
+"""How long other hosts wait for a host that is taking a snapshot and sends no heartbeats.
+
+Hosts take snapshots one at a time. A silent host need not be dead: a `save` that holds the GIL
+stops the heartbeats too.
 """
 _LONGEST_TURN_S = 600.0
 """The longest wait for other hosts' snapshots, so that a `save` which hangs cannot keep the log
@@ -42,11 +44,14 @@ class Turns:
     def __init__(self, manager: MachineManager, applier: Applier) -> None:
         self._manager, self._applier, self._abilities = manager, applier, manager.abilities
         self.log: ClusterLog | None = None
-        """The shared log, once `begin` has found that this host takes part in the turns; else None.
+        """The shared log through which the hosts agree who takes a snapshot next.
+
+        It is None before `begin`, and on a node that does not take part, such as a temporary node.
         """
         self._format = ""
         self._silent_s: dict[str, float] = {}
-        """For each saving host, how long this host has waited for it without seeing its heartbeat.
+        """By the name of each host that is taking a snapshot, the seconds for which this host has
+        waited for it without seeing a heartbeat.
         """
 
     async def begin(self) -> None:
@@ -96,7 +101,8 @@ class Turns:
     async def leave(self) -> dict[str, bool]:
         """Tell the other hosts that this host stops, and return the hosts that keep serving.
 
-        The result says for the name of each host whether it has the same format as this host.
+        The result maps the name of each such host to whether it runs the same version of the state
+        machine (`snapshot_format`) as this host.
         """
         if (log := self.log) is None:
             return {}

@@ -28,8 +28,10 @@ from typing import NamedTuple
 STEPS = 3
 """Taking and testing a snapshot has this many steps: a `save`, a `load` and another `save`."""
 _PER_AGE = 4
-"""The least number of snapshots during the time for which history is retained. Old history is
-deleted only after a snapshot.
+"""The least number of snapshots to take per retention period; for example, one every 6 hours if
+history is kept for a day.
+
+Expired history is deleted only after a snapshot, so rarer snapshots would keep it too long.
 """
 _REPLAY_S = 5.0
 """A slow replay makes a snapshot due only if the replay would take longer than this."""
@@ -38,12 +40,15 @@ _WORK_PER_COST = 4
 taking and testing a snapshot.
 """
 _HANDOVER_REPLAY_S = 1.0
-"""No snapshot is due before a change of the primary worker if the next one's replay takes less than
-this time, or less than a `save`.
+"""The replay time below which a stopping primary worker takes no snapshot for its successor.
+
+The successor then simply replays the log. It also does so if that is faster than a `save`.
 """
 _SCRIPT_S = 60.0
-"""A node that has run for longer than this does not count as a script, which may leave the snapshot
-of its stop to other hosts.
+"""The longest run time for which a node counts as a short script.
+
+A script that has joined a running cluster takes no snapshot when it stops, and leaves that to the
+other hosts.
 """
 
 
@@ -61,16 +66,18 @@ class Reason(Enum):
     LOG_GROWTH = auto()
     """The log since the last snapshot is larger than that snapshot, and than `min_log_bytes`."""
     AGE = auto()
-    """The last snapshot is older than a quarter of the retained time."""
+    """The last snapshot is older than a quarter of the time for which history is kept."""
     SLOW_REPLAY = auto()
     """A start would take too long to replay the commands since the last snapshot."""
     OVERDUE = auto()
-    """The node stops, and has not taken a snapshot that was due at its start or was deleted."""
+    """The node is stopping and still owes a snapshot: one was already due when the node started, or
+    the newest snapshot was deleted.
+    """
     STOP = auto()
     """The node of a custom machine stops with commands that no published snapshot covers."""
     STOP_UNLESS_HOST_LIVES = auto()
-    """The node of a custom machine stops with commands that no published snapshot covers, but
-    leaves the snapshot to another host if that host answers.
+    """A custom machine's node is stopping with commands that are in no published snapshot yet. The
+    node takes the snapshot only if no other host proves to be alive.
     """
     DIFFERING_ANSWERS = auto()
     """The last host stops after hosts have answered differently, so the snapshot may be wrong."""
@@ -83,10 +90,15 @@ class Serving(NamedTuple):
     """
 
     snapshot_index: int
-    """The log index of the newest snapshot, even if that only shortens a replay; 0 without one."""
+    """The log index of the newest snapshot; 0 without a snapshot.
+
+    Interim snapshots count here too. They are taken only to make the next start faster.
+    """
     snapshot_bytes: int
     required_index: int
-    """The log index that a snapshot has to reach, because the version has changed there."""
+    """The log index at which a custom machine's version has changed, or 0. A snapshot is due until
+    one includes that entry.
+    """
     is_shared: bool
     first_index: int
     """The log index of the oldest entry that the log keeps."""
@@ -94,8 +106,9 @@ class Serving(NamedTuple):
     """The size of the log since the last snapshot."""
     min_log_bytes: int
     store_share: float
-    """The part of its store's limit that all records of a shared log take since the last snapshot,
-    including the records with checksums of answers.
+    """The fraction of a shared log's storage limit that was written since the last snapshot.
+
+    All records count, including those that only carry checksums of answers.
     """
     max_bytes: float
     """The most bytes that the log can hold."""
@@ -112,9 +125,10 @@ class Serving(NamedTuple):
 
 
 class Handover(NamedTuple):
-    """The facts from which `why_due` decides before another worker takes the node over.
+    """The facts from which `why_due` decides when the primary worker is about to stop.
 
-    They are the time that a replay would take, and the time of taking and testing a snapshot.
+    `replay_s` is how long the next primary worker would need to replay the log. `cost_s` is how
+    long it takes to write and test a snapshot.
     """
 
     replay_s: float
@@ -125,12 +139,17 @@ class Stopping(NamedTuple):
     """The facts about a node of any machine that stops cleanly."""
 
     is_overdue: bool
-    """Whether a snapshot was due at the start, or was deleted, and none was taken since."""
+    """Whether the node still owes a snapshot: one was already due when the node started, or the
+    newest snapshot was deleted.
+    """
     is_rebuilding: bool
 
 
 class Leaving(NamedTuple):
-    """The facts about the node of a custom machine that stops, and accepts no more commands."""
+    """The facts from which `why_due` decides whether a custom machine needs a final snapshot.
+
+    The machine's node is stopping, and accepts no more commands.
+    """
 
     applied_index: int
     saved_index: int
@@ -138,14 +157,23 @@ class Leaving(NamedTuple):
     replayed_index: int
     """The log index up to which this node's start has replayed commands."""
     received_index: int
-    """The log index of the last command that this run of the node has not proposed itself."""
+    """The log index of the last command that was replayed at the start, or came from another node.
+
+    All later commands were proposed by this node since it started.
+    """
     hosts: Sequence[bool]
-    """For each host that keeps serving, whether it has the format of this node."""
+    """One flag for each other host that keeps serving: whether that host runs the same version of
+    the state machine (`snapshot_format`) as this node.
+    """
     workers: Sequence[bool]
-    """For each worker that may load this node's state next, whether it has the same code."""
+    """One flag for each worker process that is waiting to become the primary worker: whether that
+    worker runs the same code as this node.
+    """
     has_joined: bool
-    """Whether this node may be a script that has joined a running cluster: it is not declared as
-    the service, and a host that keeps serving was live before it started.
+    """Whether this node looks like a script that has joined a running cluster.
+
+    That is so if its process is not declared as the service, as by `serve()`, and one of the hosts
+    that keep serving was already running when this node started.
     """
     run_s: float
     """The time since this node has started."""

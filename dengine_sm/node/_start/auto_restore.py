@@ -66,12 +66,18 @@ def check_setting(config: NodeConfig, has_own_log: bool) -> None:
 
 
 def settings_of(schema: bytes, history: HistorySection) -> dict[str, Any]:
-    """Return the node's settings that its backup stores, because the directory may be lost."""
+    """Return the settings that are saved in the backup: the schema's digest and the retention.
+
+    A node that restores the backup needs them, and cannot read them from the lost directory.
+    """
     return {"schema": schema, "history": attrs.astuple(history)}
 
 
 def trial_config(config: NodeConfig, data_dir: Path) -> NodeConfig:
-    """Return the configuration for a trial start on a copy, without tasks and without a backup."""
+    """Return the configuration of a node that only tests whether restored data can be started.
+
+    That node runs on a copy of the data in `data_dir`. It runs no tasks and writes no backup.
+    """
     node = attrs.evolve(config.node, data_dir=data_dir, run_tasks=False)
     return attrs.evolve(config, node=node, backup=BackupSection("off"))
 
@@ -84,7 +90,7 @@ async def restore_if_empty(
     try_start: Callable[[Path], Coroutine[Any, Any, None]],
     role: Role,
 ) -> bool:
-    """Restore an empty or half restored directory, which then stays locked for the node.
+    """Fill an empty or half restored data directory from the backup, and keep it locked.
 
     Args:
         where: the backup's target.
@@ -95,7 +101,8 @@ async def restore_if_empty(
         role: the node's role.
 
     Returns:
-        Whether a backup was restored and taken over.
+        Whether a backup was restored. If so, this directory is now the one that writes to that
+        backup, in place of the instance that wrote to it before.
     """
     if not await in_thread(directory.lock_if_unfilled):
         return False
@@ -133,14 +140,16 @@ class _Restore:
     _role: Role
     _loop: asyncio.AbstractEventLoop = attrs.Factory(asyncio.get_running_loop)
     _silent: set[int] = attrs.Factory(set)
-    """The backup's branches whose writers have not answered. Each attempt passes the set to its
-    `Takeover`, so that it does not wait for those writers again.
+    """The earlier writers of the backup that were asked to hand it over, and have not answered.
+
+    Each writer is identified by the number of its branch in the backup. If the restore has to be
+    repeated, it does not wait for these writers again.
     """
     is_cancelled: threading.Event = attrs.Factory(threading.Event)
     may_write: threading.Event = attrs.Factory(threading.Event)
 
     def attempt(self) -> bool:
-        """Restore the backup and take it over; return False if the target has no backup."""
+        """Restore the backup, and become its only writer; return False if there is no backup."""
         with closing(open_target(self._where)) as target:
             if not has_backup(target):
                 return False
@@ -170,7 +179,11 @@ class _Restore:
         check_formats(self._source, self._directory.path)
 
     def _rehearse(self, copy: Path) -> None:
-        """Try a start on a copy, so that a failure leaves the backup with the previous instance."""
+        """Test that a node starts on a copy of the restored data, and then delete the copy.
+
+        This runs before the node becomes the backup's writer. So if the test fails, the previous
+        instance keeps its backup and goes on serving.
+        """
         try:
             DataDirectory(copy).expect("", self._directory.format)
             asyncio.run_coroutine_threadsafe(self._try_start(copy), self._loop).result()
@@ -180,12 +193,13 @@ class _Restore:
 
 
 class Fence:
-    """Wraps the log, and refuses the node's appends once another instance takes the backup over.
+    """Wraps the log, and refuses appends once another instance has become the backup's writer.
 
-    Under `auto_restore`, the `Proposer` appends through this object, and commands then fail as on a
-    full disk. It is the `Gate` of `_backup/protocols.py`, and lives only in memory. It is not the
-    fence of `_backup/takeover.py`, which is a record that the new instance creates in the backup's
-    target.
+    Under `auto_restore`, a new instance may restore the backup and replace this one at any time.
+    Later commits of this node would be lost, so its commands then fail as on a full disk.
+
+    This class implements `Gate` of `_backup/protocols.py`, and stores nothing. The "fence" of
+    `_backup/takeover.py` is something else: a record that the new instance writes to the backup.
     """
 
     def __init__(
@@ -198,7 +212,11 @@ class Fence:
         self._log, self._shipper, self._path, self.end_jobs = log, shipper, data_dir, end_jobs
         self.is_closed, self.appends = False, 0
         self.logs_refusal = False
-        """Whether the next refused command is logged as an error; see `Role.is_undeclared`."""
+        """Whether to log an error when the next command is refused because the backup was lost.
+
+        It is set only if `connect` runs the node without `serve()`, because programs written for
+        0.5.0 rely on that message. The error is logged once.
+        """
 
     @property
     def is_refusing(self) -> bool:
@@ -227,7 +245,10 @@ class Fence:
             self.appends -= 1
 
     def check(self) -> None:
-        """Raise `CommitLogError` if another instance has the backup, so that the start fails."""
+        """Raise `CommitLogError` if another instance has replaced this one as the backup's writer.
+
+        A starting node calls this, because it must not serve in that case.
+        """
         if self.is_refusing:
             raise self._refusal()
 

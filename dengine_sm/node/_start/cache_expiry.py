@@ -15,7 +15,11 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 def set_aside(directory: DataDirectory, name: str) -> None:
-    """Move the cache of a replaced log aside, because it may be that log's last copy."""
+    """Empty a data directory whose shared log was deleted or replaced, but keep its files.
+
+    The directory is this host's cache of that log, and may now be the last copy of the data. So the
+    files are moved to a new directory beside it.
+    """
     path = directory.path
     kept = path.with_name(f"{path.name}-old-{time.time_ns()}")
     with storage_errors(path, "set aside"):
@@ -34,7 +38,11 @@ def set_aside(directory: DataDirectory, name: str) -> None:
 
 
 def delete_unused(directory: DataDirectory) -> None:
-    """Delete caches that nobody uses any more, such as those of a URL with an earlier password."""
+    """Delete the cache directories beside `directory` that no process has used for a week.
+
+    Each URL of a shared log has its own cache directory on this host. So one is left behind
+    whenever a URL changes, as with a new password.
+    """
     limit_s = time.time() - _UNUSED_DAYS * 86_400
     for other in directory.path.parent.iterdir():
         with suppress(OSError, StorageError):  # in use, or another process is deleting it

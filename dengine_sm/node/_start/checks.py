@@ -63,9 +63,10 @@ def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = 
 
 
 def _is_of_a_built_in(data_dir: Path, source: MachineSource, format: str) -> bool:
-    """Tell whether a built-in machine has stored the state, and not the machine of `source`.
+    """Tell whether the stored state was written by a key-value backend or a `Machine` class.
 
-    The recorded backend is then an installed plugin, or the `Machine` class that the format names.
+    The data directory records the name of its writer. That name must differ from the name of
+    `source`, and be an installed plugin or the `Machine` class that `format` names.
     """
     name = stored_by(data_dir)
     known = (*installed_entry_points(GROUP).names, data_name_in(format))
@@ -73,7 +74,11 @@ def _is_of_a_built_in(data_dir: Path, source: MachineSource, format: str) -> boo
 
 
 def check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
-    """Refuse the data of another kind of machine, whose commands this machine would all reject."""
+    """Raise `ConfigError` if the stored data, of format `format`, belongs to another machine.
+
+    For example, code with the format `wallet/2` accepts `wallet/1` here, but refuses `index/1`
+    unless it is listed in `readable`. The code would reject every command of such data.
+    """
     old, new = format.partition("/")[0], readable[0].partition("/")[0]
     # 0.5.0 stored a custom machine without the prefix that `new` may have.
     if format and old not in (new, as_declared(new)) and format not in readable:
@@ -85,7 +90,11 @@ def check_kind(readable: list[str], source: MachineSource, path: Path, format: s
 
 
 def refuse_namesake(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
-    """Refuse a built-in machine's data to a custom machine whose format only has the same name."""
+    """Raise `ConfigError` if a custom machine is started on data of a built-in format.
+
+    The built-in formats are those of the key-value store and of a `Machine`. A custom machine may
+    have chosen the same name for its own format, but cannot read their data.
+    """
     if format == newest_built_in(format) and as_declared(readable[0]) != readable[0]:
         raise ConfigError(
             f"{path}: holds the data of the built-in format {format!r}, and {source.name!r} is a "

@@ -13,7 +13,10 @@ from dengine_sm.node._state.data_directory import DataDirectory
 
 
 def replaced_log() -> DataLossError:
-    """Return the error for a process that has used another log at the same URL."""
+    """Return the error for a shared log that was deleted or replaced while this process used it.
+
+    A process notices that because the log at the URL no longer has the identity that it had before.
+    """
     return DataLossError(
         "the log at this URL was deleted or replaced while this process had it open; put it back, "
         "or start the process again to accept what is there now"
@@ -32,7 +35,10 @@ def check_create(config: NodeConfig, abilities: LogAbilities) -> None:
 async def check_log_identity(
     config: NodeConfig, abilities: LogAbilities, directory: DataDirectory, known: str
 ) -> None:
-    """Refuse to create a log where that is forbidden, and set the cache of another log aside.
+    """Before a shared log is opened, check that its URL still leads to the expected log.
+
+    Raise if the log is missing and `log.create` is false, or if it is not the log that this process
+    has used before. If the data directory is only a cache of an earlier log, move its files aside.
 
     Args:
         config: the node's configuration.

@@ -85,7 +85,10 @@ async def start(core: NodeCore, shutdown_event: asyncio.Event | None = None) -> 
 
 
 async def _restore(core: NodeCore) -> bool:
-    """Restore an empty directory under `auto_restore`; tell whether a backup was taken over."""
+    """With `auto_restore`, fill an empty data directory from the backup.
+
+    Return whether that was done, in which case this node has replaced the backup's earlier writer.
+    """
     # The folder of the caches may have been deleted since the configuration was made.
     if is_cache(core.config):
         with storage_errors(core.directory.path.parent, "create"):
@@ -97,7 +100,10 @@ async def _restore(core: NodeCore) -> bool:
 
 
 async def _try_start(core: NodeCore, data_dir: Path) -> None:
-    """Start and stop a second node on a copy of the data, before the backup is taken over."""
+    """Test a restored backup by starting and stopping a second node on a copy in `data_dir`.
+
+    This runs before this node replaces the instance that writes the backup.
+    """
     config = trial_config(core.config, data_dir)
     log = checked_log(config.log.engine, config)
     # Claiming that a worker with the same code waits spares the trial the snapshot at its stop.
@@ -144,7 +150,10 @@ async def _open_state(core: NodeCore) -> None:
 
 
 async def _identify_cluster(core: NodeCore) -> None:
-    """Find the cluster's id, and tell the log whether it can compare the replicas."""
+    """Set `core.cluster_id`, and turn on the comparison of snapshots between hosts.
+
+    A shared log compares snapshots only if equal states of the machine give identical snapshots.
+    """
     if core.shared is None:
         core.cluster_id = await in_thread(core.directory.cluster_id)
     elif (identified := core.log_abilities.cluster_id) is not None:
@@ -195,9 +204,9 @@ async def _catch_up(core: NodeCore, applied: LogId) -> None:
 
 
 async def _accept_commands(core: NodeCore) -> bool:
-    """Start the proposer, and commit this code's version, settings or schema to the log.
+    """Begin to accept commands, and record this code's version, settings or schema in the log.
 
-    Return whether a custom machine's change of version has required a snapshot.
+    Return True if a custom machine was upgraded to a new version, so that a snapshot was required.
     """
     as_stored = escape if core.manager.is_custom else core.running().upgrade_commands
     for queue in core.proposer.queues:
@@ -216,9 +225,10 @@ async def _accept_commands(core: NodeCore) -> bool:
 
 
 async def _change_version(core: NodeCore) -> bool:
-    """Bring the log to a custom machine's version; tell whether that has required a snapshot.
+    """Record in the log that a custom machine's version has changed, if the code has a new one.
 
-    A temporary node leaves the version as it is, and so does a node on a copy with a shared log.
+    Return True if the change required a snapshot. A temporary node records no change. Nor does a
+    node that runs on a copy of a data directory and uses a shared log.
     """
     if core.upgrade is None:
         return False
@@ -304,7 +314,8 @@ async def _repeat_settings(core: NodeCore) -> None:
 async def _start_backup(core: NodeCore, has_upgraded: bool) -> None:
     """Start the continuous backup; under `auto_restore`, also start the machine's tasks.
 
-    The tasks have waited until this node is known to own the backup.
+    Under `auto_restore`, another instance may have replaced this one, and be running the same
+    tasks. So the tasks start only here, once this node is known to be the backup's writer.
     """
     await core.shipper.start(format_of(core.running().machine))
     if core.fence is not None:
@@ -318,10 +329,10 @@ async def _start_backup(core: NodeCore, has_upgraded: bool) -> None:
 
 
 async def _stand_down_when_displaced(core: NodeCore) -> None:
-    """End the node's timers and tasks once another instance has taken the backup over.
+    """Stop the node's timers and tasks once another instance has become the backup's writer.
 
-    The process keeps running, because after an exit it would be restarted, and would take the
-    backup over in turn.
+    The process itself keeps running. If it exited, its supervisor would restart it, and it would
+    replace the other instance in turn.
     """
     while not core.is_replaced():  # noqa: ASYNC110 - the backup's thread sets the flag
         await asyncio.sleep(_DISPLACED_POLL_S)

@@ -88,17 +88,26 @@ class _Record:
     device: int
     inode: int
     format: str = ""
-    """The format of the machine's snapshots; for a custom machine, the log's version at the state's
-    last entry.
+    """The machine's snapshot format, such as `wallet/2`.
+
+    For a custom machine, this is the version under which the state's last entry was written. During
+    an upgrade, that may be older than the version of the running code.
     """
     term: int = 0
     index: int = 0
-    """The log index of an entry that was applied in this directory; `term` is that entry's term."""
+    """The log index that the state had reached when this was last recorded; `term` is that entry's
+    term. The state may have applied more entries since.
+    """
     sessions: bytes = attrs.field(default=b"", kw_only=True)
-    """The session table at an entry that the state has durably applied."""
+    """The packed table of a custom machine's client sessions; empty if none was ever opened.
+
+    The table may be older than the stored state, but never newer. A start updates it from the log.
+    """
     opened_by: str = attrs.field(default="", kw_only=True)
-    """The version of the code that has opened the state's files, while the log still has another
-    version; otherwise empty.
+    """The version of a custom machine that has opened the state's files during an unfinished
+    upgrade; otherwise empty.
+
+    The new code may already have changed the files, although `format` still names the old version.
     """
 
 
@@ -248,9 +257,10 @@ class DataDirectory:
             raise StorageError(f"{self.path}: {reason}", path=self.path)
 
     def note_divergence(self, error: StateDivergenceError) -> None:
-        """Record a diverged state in a file that keeps nodes from starting in this directory.
+        """Record that this node's state differs from that of other nodes, and so block any start.
 
-        A start would replace the state, which may be the right one, by the other nodes' snapshot.
+        A start would overwrite the state with the other nodes' snapshot, although this state may be
+        the correct one.
         """
         with suppress(StorageError):
             write_file(self.path / DIVERGED, encode([str(error), *attrs.astuple(error.log_id)]))
@@ -351,7 +361,10 @@ class DataDirectory:
 
     @property
     def reached(self) -> LogId:
-        """The id of an entry that was applied here; a log that ends before it has lost entries."""
+        """The id of the last entry that the file STATE records as applied; the state may be later.
+
+        If the log ends before this entry, the log has lost committed entries.
+        """
         return _reached(self._record)
 
     def why_not_reusable(
@@ -396,10 +409,10 @@ class DataDirectory:
         return False
 
     def readable_state(self, backend: str, survives: Survives, needs_identity: bool) -> Path:
-        """Return the directory of the state in use, without taking the lock.
+        """Return the directory of the state in use, for a process that only reads it; take no lock.
 
         Raises:
-            StorageError: a node would rebuild that state.
+            StorageError: the stored state cannot be trusted or used, as after a change of backend.
         """
         self._record = _read_record(self.path)
         reason = self.why_not_reusable(backend, survives, needs_identity)
@@ -408,7 +421,10 @@ class DataDirectory:
         return self.state
 
     def new_state(self, discard: Callable[[Path], None]) -> Path:
-        """Return an empty directory for a new state, after discarding all that are not in use."""
+        """Create and return an empty directory for a new state.
+
+        First, `discard` is called to delete each state directory other than the one in use.
+        """
         self.discard_others(discard)
         taken = filter(None, [self.state, *self.states()])
         path = self.path / f"state-{max(map(_number_of, taken), default=self._before_first) + 1}"
@@ -444,7 +460,10 @@ class DataDirectory:
         self._write(record if opened_by == format else attrs.evolve(record, opened_by=opened_by))
 
     def expect(self, backend: str, format: str) -> None:
-        """Record the backend and format of a new directory; its first node builds the state."""
+        """Record which backend and format a freshly restored directory is meant for.
+
+        The directory has no state yet. The first node that starts on it builds the state.
+        """
         self._write(_Record("state-0", backend, 0, "", 0, 0, format))
 
     def note_reached(self, applied: LogId) -> None:

@@ -51,15 +51,25 @@ class EarlierDirectory(Protocol):
         """Read all snapshots and the log; change nothing."""
 
     def survey(self, data_dir: Path) -> tuple[str, LogId | str, str]:
-        """Describe what is left in the directory, as the fields of `Survey` for `recover`."""
+        """Examine the directory for `dengine-sm recover`, and return three findings.
+
+        The first is what is wrong with the log, or empty. The second is the last entry that can be
+        recovered, or why there is none. The third says why the stored state cannot be used.
+        """
 
     async def migrate(
         self, data_dir: Path, source: Any, now_ms: int, *, is_recovery: bool = False
     ) -> Path:
-        """Convert a locked directory with a `MachineSource`; return where the original is kept."""
+        """Convert the directory to the present layout; return where the original files are kept.
+
+        The caller has locked the directory. `source` is the `MachineSource` of the node's machine.
+        """
 
     def set_aside(self, data_dir: Path) -> None:
-        """Move the old files of a cluster's node away."""
+        """Move the first release's files into a subdirectory, for a node that uses a shared log.
+
+        Such a node needs no migration, because it gets the converted state from the shared log.
+        """
 
 
 def _has(data_dir: Path, *patterns: str) -> bool:
@@ -68,7 +78,11 @@ def _has(data_dir: Path, *patterns: str) -> bool:
 
 
 def _is_own(data_dir: Path) -> bool:
-    """Tell whether a node has written a directory; names such as `STATE` are no proof of that."""
+    """Tell whether a directory has files that a node wrote, in the present layout.
+
+    Another program may have a file named `STATE` too, so that file counts only if its checksum is
+    valid.
+    """
     if _has(data_dir, *_OWN):
         return True
     for name in ("STATE", "STATES"):
@@ -79,7 +93,10 @@ def _is_own(data_dir: Path) -> bool:
 
 
 def is_first_release(data_dir: Path) -> bool:
-    """Tell whether release d706cf8 wrote a directory, and its migration is not finished."""
+    """Tell whether a data directory still has to be converted from the first release's layout.
+
+    The first release is the 0.1 preview of commit d706cf8. An interrupted conversion counts too.
+    """
     if _has(data_dir, f"{UPGRADING}/log"):
         return True
     with suppress(OSError):  # a cluster's node has new files before the old ones are moved

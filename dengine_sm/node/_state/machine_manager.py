@@ -76,7 +76,8 @@ class _Rebuild:
     can: Capabilities
     directory: Path
     until: int
-    """The log index at which the new state takes the place of the old state, which is then deleted.
+    """The log index that the rebuilt state has to reach. It then replaces the old state, which is
+    deleted.
     """
     began_s: float = attrs.field(factory=time.monotonic)
     progress: ProgressLog = attrs.field(factory=lambda: ProgressLog(logger))
@@ -114,8 +115,10 @@ class MachineManager:
         self.chunk_s = 0.0
         """How long a custom machine has worked on the latest chunk."""
         self.overwritten: StateMachine | None = None
-        """The machine in use, if starting a second machine for a trial install has changed its
-        state (START-2). That state has to be rebuilt.
+        """The running machine if its state was damaged by the test of a snapshot; otherwise None.
+
+        The test starts a second instance of the machine. If the two share their data, which START-2
+        forbids, that start may erase the data. The state then has to be rebuilt.
         """
         self.applying = asyncio.Lock()
         """Held while the machine applies a chunk, or pins its state for a snapshot."""
@@ -131,7 +134,9 @@ class MachineManager:
         self.abilities, self.log, self._shared = abilities, abilities.log, abilities.shared
         self._rebuild: _Rebuild | None = None
         self._recorded_version: str | None = None
-        """The version that this run has last recorded in the data directory for the state."""
+        """The machine's version as this node last wrote it to the file STATE; None before the first
+        write. The file is written again when entries of another version follow.
+        """
         if (converting := abilities.conversion) is not None:
             converting.use_machine(source)
 
@@ -249,9 +254,10 @@ class MachineManager:
             await head_start.continue_check(self.target(), self.log)
 
     async def _is_overtaken(self, applied: LogId) -> bool:
-        """Tell whether a custom machine should load a published snapshot that is after its state.
+        """Tell whether a shared log has a usable snapshot that is newer than the stored state.
 
-        The snapshot spares it a replay, whose results would differ if the code was edited.
+        This applies only to a custom machine, which then loads that snapshot. Replaying the missed
+        commands instead could give other results if the code was edited since.
         """
         log, source = self.abilities.cluster, self.source
         if self.versions is None or log is None or source.is_one_instance or source.shares_state:
@@ -262,9 +268,10 @@ class MachineManager:
         return newest.last_included.index > applied.index
 
     async def _begin_with(self, head_start: HeadStart, until: int) -> bool:
-        """Begin an in-memory state from the head start's rows, in place of a snapshot.
+        """Begin the in-memory state from a copy that this worker has loaded in advance.
 
-        Return False if the head start cannot be used.
+        The worker made that copy, its head start, while another worker was the primary worker.
+        Using it saves loading a snapshot. Return False if the copy cannot be used.
         """
         source = self.source
         if source.survives is not Survives.NOTHING or not head_start.has_rows_for(self.log):
@@ -280,9 +287,11 @@ class MachineManager:
         return True
 
     async def _why_not_readable(self) -> str | None:
-        """Return why the stored state is rebuilt, if its version is not in `readable_formats`.
+        """Return a reason to rebuild a stored state whose version the code does not list.
 
-        If no snapshot and log can rebuild that state, warn and return None, so that it is used.
+        Return None if the version is in the custom machine's `readable_formats`. If it is not, but
+        the snapshots and the log are not enough for a rebuild, warn and return None too: the node
+        then starts on the stored state anyway.
         """
         versions, stored = self.versions, as_declared(self.directory.state_format)
         if versions is None or not stored or stored in versions.readable:
@@ -418,18 +427,19 @@ class MachineManager:
         self._recorded_version = as_declared(format)
 
     async def record_version(self) -> None:
-        """Record the log's present version in the data directory.
+        """Write to the data directory under which version of the machine the next entry was logged.
 
-        An empty state is recorded with the code's version before the log has named its own version.
-        This call corrects that record.
+        A new node first records its own code's version, because it has not read the shared log yet.
+        If the log turns out to have an older version, this call corrects the record.
         """
         async with self.applying:
             await self._record_version(self.target())
 
     async def _record_version(self, machine: StateMachine) -> None:
-        """Flush the state, and record the version of the next entry in the data directory.
+        """Flush the state, and then write the version of the log's next entry to the file STATE.
 
-        The flush ensures that no entry of an earlier version is applied again after a crash.
+        Without the flush, a crash could lose entries of the earlier version from the state. The
+        next start would apply them again, and take them for entries of the recorded version.
         """
         if self._rebuild is None and (path := self.directory.state) is not None:
             await machine.flush_async()
@@ -523,9 +533,10 @@ class MachineManager:
             can.prepare(entries)
 
     def renewals_during(self, entries: EntryBlock) -> Renewals | None:
-        """Return an object that answers lease renewals while these entries are being applied.
+        """Return an object that lets clients renew their leases while a slow chunk is applied.
 
-        Return None if the machine has no leases, or will apply the entries quickly.
+        Only the key-value store has leases, which delete their keys unless they are renewed in
+        time. Return None for any other machine, and if `entries` will be applied quickly.
         """
         if self._rebuild is None and self.can and self.can.renewals_during:
             return self.can.renewals_during(entries)

@@ -33,7 +33,10 @@ logger = logging.getLogger("dengine_sm.node")
 def versions_of(
     source: MachineSource, data_dir: DataDirectory, log: ClusterLog | None = None
 ) -> Versions | None:
-    """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
+    """Create the `Versions` object that follows a custom machine's version through the log.
+
+    Return None for a `Machine` or a key-value store, whose versions the node does not track.
+    """
     if not traits_of(machine := source.sample()).is_versioned_by_node:
         return None
     # An empty format counts as a version too, if this backend has recorded it.
@@ -48,11 +51,13 @@ async def begin_state(
     versions: Versions | None = None,
     abilities: LogAbilities | None = None,
 ) -> tuple[StateMachine, Path, SessionTable]:
-    """Fill a new machine from the newest snapshot that installs.
+    """Start a new machine, and load into it the newest snapshot that can be loaded.
 
-    Return the machine, its directory and the snapshot's session table. `versions` is set to
-    continue after that snapshot. If the log still begins at entry 1, any exception while a custom
-    machine loads a snapshot of its own version makes this try an older snapshot.
+    Return the machine, its directory and the snapshot's session table. `versions` is reset to the
+    snapshot's version. Without a usable snapshot, the machine stays empty.
+
+    A damaged snapshot is skipped. So is a snapshot of a custom machine's own version whose loading
+    raises any exception, provided that the log can still be replayed from entry 1.
     """
     sessions = b""
     if versions is not None:
@@ -132,7 +137,10 @@ async def _install(
 
 
 async def _may_replay(abilities: LogAbilities, machine: StateMachine) -> bool:
-    """Tell whether a replay can begin at entry 1, and prepare a shared log for that."""
+    """Tell whether the whole log can be replayed, in place of a snapshot that does not load.
+
+    A shared log is also told to read its entries from the beginning.
+    """
     log, shared = abilities.log, abilities.cluster
     if log.is_shared and is_reproducible(machine):
         return False  # the comparison of snapshots would stop the nodes that have the earlier code
@@ -160,7 +168,11 @@ async def fetch_snapshot(
 
 
 async def version_after(log: CommitLog, index: int) -> str | None:
-    """Return the log's version after `index`, as the next version entry names it; else None."""
+    """Return the machine's version under which the entries just after `index` were written.
+
+    A version entry in the log records a change from an old version to a new one. This finds the
+    first such entry after `index`, and returns its old version; None if there is no such entry.
+    """
     if (last := log.last_log_id.index) > index:
         async with aclosing(log.follow(index + 1)) as items:
             async for item in items:

@@ -97,9 +97,11 @@ class AnswerNotes:
             pass
 
     def _compare(self, entries: EntryBlock, notes: list[bytes]) -> None:
-        """Compare new checksums of answers (`notes`) with the stored ones; report a difference.
+        """Warn if a replayed entry has got another answer than in an earlier run.
 
-        Where a stored note has to be kept, it replaces the new note in `notes`.
+        `notes` has the checksum of each new answer, packed for the file, and the caller writes it
+        there afterwards. So this puts a stored checksum back into `notes` if it must not be
+        overwritten: that of an entry's first answer, or that of a later entry with the same slot.
         """
         stored = self._read(entries.first_index, len(notes) * _NOTE_BYTES)
         if stored == b"".join(notes):
@@ -189,11 +191,13 @@ class AnswerNotes:
 
 
 class StoredNotes:
-    """A read-only copy of the checksums of answers in a data directory, for a tool.
+    """Reads the checksums that a node has stored of a custom machine's answers.
+
+    A tool that replays the log uses them to see whether the code still gives the same answers.
 
     Args:
         data_dir: the data directory; a node may be running on it.
-        formats: the versions whose notes count.
+        formats: the machine's versions whose checksums are used; all others are ignored.
 
     Raises:
         OSError: the file exists, and cannot be read.
@@ -207,7 +211,7 @@ class StoredNotes:
         self._ring = self._ring.ljust(_RING_BYTES, b"\0")
 
     def answer_to(self, index: int, times: tuple[int, int], command: bytes) -> int | None:
-        """Return the checksum of the answer that an entry's caller got; None without a note."""
+        """Return the stored checksum of the original answer to the entry `index`, or None."""
         noted, answer, checksum = _NOTE.unpack_from(self._ring, index % _SLOTS * _NOTE_BYTES)
         starts = (answer ^ salt ^ hash(times) & _MASK for salt in self._salts)
         is_whole = noted == index and any(checksum == crc32(command, one) for one in starts)
@@ -215,7 +219,11 @@ class StoredNotes:
 
 
 def is_same_answer(one: int, other: int, may_omit_values: bool) -> bool:
-    """Tell whether two checksums of answers agree; an answer limit may have omitted one value."""
+    """Tell whether two checksums stand for the same answer to a command.
+
+    With `may_omit_values`, the machine may drop the value of a large answer to save memory. An
+    answer without a value then matches any answer that is not a rejection.
+    """
     is_omitted = NO_VALUE in (one, other) and REJECTED not in (one, other)
     return one == other or (may_omit_values and is_omitted)
 

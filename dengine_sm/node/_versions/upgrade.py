@@ -32,8 +32,10 @@ from dengine_sm.node._versions.versions import Versions
 _HANDOVER_S = 300.0
 """How long a node of a new version waits for live nodes to publish the old version's last state."""
 _REHEARSAL_S = 60.0
-"""How long a node of a new version waits for the snapshot whose `load` it tries before it appends
-its version entry.
+"""How long a node with new code waits for the old nodes to publish a snapshot, before an upgrade.
+
+It tests that it can load that snapshot before it records the new version in the log, which stops
+the old nodes.
 """
 
 logger = logging.getLogger("dengine_sm.node")
@@ -41,7 +43,11 @@ logger = logging.getLogger("dengine_sm.node")
 
 @attrs.define
 class Upgrade:
-    """Brings the log to a custom machine's version, and hands its state on at a version entry."""
+    """Upgrades a custom machine to the version of the running code.
+
+    A node with the new code appends a version entry, which marks the change in the log. Nodes with
+    the old code stop at that entry, and publish their state for the new nodes to load.
+    """
 
     versions: Versions
     _manager: MachineManager
@@ -52,22 +58,34 @@ class Upgrade:
     is_pending: bool = True
     """Whether the node may still append a version entry."""
     _superseded_at: set[int] = attrs.Factory(set)
-    """The log indexes before version entries at which this node has tried a published snapshot in
-    place of its own state. A snapshot that fails to load is not tried again.
+    """The log indexes, each just before a change of version, at which this node has dropped its
+    state to load another node's snapshot.
+
+    It does so only once at each index, so that a snapshot which fails to load causes no endless
+    loop.
     """
     _tried: SnapshotMetadata | None = None
-    """The published snapshot that this node has last tried to load before a version entry. If it
-    fails to load, it is not tried again.
+    """The snapshot of the old version's nodes that this node has last tried to load during an
+    upgrade; None if there was none.
+
+    It is remembered so that a snapshot which fails to load is not tried again.
     """
     _asked_for: set[str] = attrs.Factory(set)
-    """The versions whose state this node has tried to get before a replay."""
+    """The earlier versions of the machine for which this node has already tried to get a snapshot
+    from other nodes, to avoid replaying their commands. It tries once for each version.
+    """
     _rehearsed: set[str] = attrs.Factory(set)
-    """The versions whose nodes this node has asked for a snapshot while they still served."""
+    """The earlier versions of the machine whose running nodes this node has already asked for a
+    snapshot, to test that the new code can load it. It asks once for each version.
+    """
     _entry_index: int = 0
     """The log index of the version entry that this node has found by reading ahead; else 0."""
 
     async def run(self, stopped_at: int) -> bool:
-        """Bring the log to the code's version; tell whether that has required a snapshot.
+        """Record the code's version in the log, if the log has another one, and take a snapshot.
+
+        Return whether a snapshot was required. It also is if an earlier start has recorded the
+        version, but has left no snapshot.
 
         Args:
             stopped_at: the index of this node's last clean stop, or 0.
@@ -108,21 +126,29 @@ class Upgrade:
         return True
 
     def refrain(self) -> None:
-        """Give up changing the log's version, and warn of replayed commands of other versions."""
+        """Leave the log's version as it is, as on a temporary node; this takes the place of `run`.
+
+        If the node has replayed commands that were written under another version, warn of that.
+        """
         self.versions.report_replay()
         self.is_pending, self._applier.before_replay = False, None
 
     def _lacks_snapshot(self, newest: SnapshotMetadata | None) -> bool:
-        """Tell whether a past start may have logged its version entry without taking a snapshot."""
+        """Tell whether an earlier upgrade to this version may have ended before its snapshot.
+
+        That is so if the newest snapshot still has an earlier version. It is also so if there are
+        entries but no snapshot, and the code's version is above 1.
+        """
         own = self.versions.own
         if newest is not None:
             return as_declared(newest.format) != own and not is_older(own, newest.format)
         return bool(self._applier.applied.index) and is_older(f"{own.rpartition('/')[0]}/1", own)
 
     async def before_replay(self) -> None:
-        """Get the old version's state from its live nodes, so that this code need not replay.
+        """During an upgrade, try to get a snapshot from the nodes that still run the old code.
 
-        The applier calls this before it applies commands of an earlier version.
+        The applier calls this before it replays commands that were written under an earlier
+        version. The snapshot makes that replay unnecessary, which the new code might get wrong.
 
         Raises:
             SupersededError: a published snapshot has to replace the state.
@@ -156,9 +182,10 @@ class Upgrade:
             await self._take_over(log, index, has_replayed=True)
 
     async def _rehearse(self, log: ClusterLog) -> None:
-        """Ask the old version's nodes for a snapshot, to try its load while they still serve.
+        """Test that the new code can load a snapshot of the old code, before the old nodes stop.
 
-        This happens once for each version. `SupersededError` makes the applier load the snapshot.
+        This asks the running old nodes for a snapshot, once for each old version. It then raises
+        `SupersededError`, which makes the applier load that snapshot.
         """
         versions = self.versions
         if versions.current in self._rehearsed:
@@ -173,7 +200,11 @@ class Upgrade:
         logger.warning(text, versions.current, versions.own)
 
     async def _load_newer(self, log: ClusterLog) -> None:
-        """Raise `SupersededError` if a readable snapshot is published after this node's state."""
+        """Make the applier load the shared log's newest snapshot, if that is ahead of this node.
+
+        This is done by raising `SupersededError`. A snapshot is ignored if this code cannot read
+        its format, or has just tried it.
+        """
         newest = await log.newest_published()
         if newest is None or newest == self._tried or not self.versions.reads(newest.format):
             return
@@ -187,9 +218,10 @@ class Upgrade:
         return next((at for at, one in changes if at > applied and self.versions.counts(one)), 0)
 
     async def before_entry(self, change: Change) -> None:
-        """Prepare for a version entry of a shared log, which the applier is about to apply.
+        """Pass the state from old nodes to new nodes, just before a change of version in the log.
 
-        A node of the old version publishes its state, and a node of the new version waits for that.
+        The applier calls this when the next entry of a shared log records such a change. A node
+        with the old code publishes a snapshot. A node with the new code waits for that snapshot.
 
         Raises:
             SupersededError: a published snapshot has to replace the state.

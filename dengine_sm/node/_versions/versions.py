@@ -22,12 +22,15 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 class Versions:
-    """Tracks the log's version at the last applied entry, and compares it with the code's version.
+    """Tracks under which version of a custom machine the log's entries were written.
+
+    That version is called the log's version, and a version entry in the log changes it. This class
+    compares it with the version of the running code, which is the machine's `snapshot_format`.
 
     Args:
         machine: declares the versions; it need not be started.
         recorded: the version that the data directory names, if any.
-        log: names the version of its first entries, once it has read the record of that version.
+        log: the shared log, if any, which may know the version of its first entries.
     """
 
     def __init__(
@@ -37,8 +40,11 @@ class Versions:
         self.readable = {self.own, *getattr(machine, "readable_formats", ())}
         self.alike = {self.own, *getattr(machine, "same_commands_as", ())}
         self._must_list = isinstance(machine, Adapter)
-        """Whether a replay of a version that `readable_formats` lacks is refused, as it is for a
-        class with the four plain methods. Other machines only get a warning, as in 0.4.0.
+        """Whether it is an error to replay commands of a version that `readable_formats` does not
+        list.
+
+        It is for a class that only has `apply`, `query`, `save` and `load`, such as a
+        `SimpleStateMachine`. Other machines only get a warning, as in 0.4.0.
         """
         self._is_strict, self._has_reported_sender = traits_of(machine).is_strict, False
         self._recorded, self._log = recorded and as_declared(recorded), log
@@ -47,10 +53,14 @@ class Versions:
         self.is_trial = False
         """Whether the node only tries a start on a copy, so that its replay needs no warning."""
         self.passed_over = 0
-        """The index of the newest snapshot of this version that did not load; 0 without one."""
+        """The log index of the newest snapshot that has the code's own version, and yet failed to
+        load; 0 if no such snapshot has failed.
+        """
         self.load_error: Exception | None = None
-        """The error with which a snapshot of this version has failed to load, if the log is
-        replayed in its place. That replay must not include commands of another version.
+        """The exception that the code raised when it loaded a snapshot of its own version, or None.
+
+        It is set if the node replays the log instead of that snapshot. If the replay then meets
+        commands of another version, the start fails and reports this exception.
         """
         self.begin(None)
 
@@ -72,7 +82,11 @@ class Versions:
 
     @property
     def is_foreign(self) -> bool:
-        """Whether a shared log names another machine, whose nodes this one must not disturb."""
+        """Whether the shared log was begun by an unrelated state machine, judging by its format.
+
+        This node then records no version in the log, because that would stop the other machine's
+        nodes.
+        """
         named = self._named()
         if not named or named in self.readable | self.alike:
             return False
@@ -89,21 +103,28 @@ class Versions:
 
     @property
     def is_own(self) -> bool:
-        """Whether the log's present version is this code's, or is in its `same_commands_as`."""
+        """Whether the next entry was written under the version of the running code.
+
+        A version that the machine lists in `same_commands_as` counts as the same version.
+        """
         return self.current in self.alike
 
     @property
     def can_take_over(self) -> bool:
-        """Whether the log has an earlier version whose snapshot this code can load, not replay."""
+        """Whether this code can upgrade by loading a snapshot of the log's earlier version.
+
+        It then need not replay that version's commands.
+        """
         current = self.current
         is_upgrade = not (self.is_own or is_older(self.own, current) or self._recorded == self.own)
         return is_upgrade and current in self.readable and self.load_error is None
 
     def accept_recorded(self) -> None:
-        """Take the code's version for the log's if the data directory has already run this code.
+        """Assume that the log has the code's version, if this code has run on the directory before.
 
-        Release 0.4.0 wrote no version entries. Appending one now would stop the nodes of that
-        release, although they run the same version of the machine.
+        This is for logs of release 0.4.0, which recorded no changes of version. Recording the
+        change now would stop that release's nodes, although they run the same version of the
+        machine.
         """
         if self._recorded == self.own and not (self._has_changed or self.is_own):
             self.report_replay()
@@ -115,19 +136,23 @@ class Versions:
             raise self.refusal(self.current)
 
     def counts(self, change: Change) -> bool:
-        """Tell whether a version entry changes the log's version, as far as this code cares.
+        """Tell whether a change of version that is recorded in the log matters to this node.
 
-        A repeated entry does not count, nor does a change between versions with this code's
-        commands.
+        It does not if it repeats a change that was already made. Nor does it if both versions have
+        the same commands as the running code, as declared by `same_commands_as`.
         """
         return change.leaves(self.current) and not (self.is_own and change.new in self.alike)
 
     def entry(self) -> VersionEntry:
-        """Return the entry that changes the log to this version."""
+        """Return a log entry that records the change from the log's version to the code's."""
         return Change(self.current, self.own, self._is_strict).pack()
 
     def admits_sender(self, formats: Sequence[str]) -> bool:
-        """Tell whether a sender gets a session, given its format and its `same_commands_as`."""
+        """Tell whether a client may open a session, given its version of the custom machine.
+
+        `formats` has the client's `snapshot_format`, followed by its `same_commands_as`. A strict
+        machine refuses a client whose commands may differ from its own. Any other machine warns.
+        """
         if not formats or formats[0] in self.alike or self.own in formats:
             return True
         if not self._is_strict:
@@ -164,9 +189,10 @@ class Versions:
         )
 
     def admit(self, part: EntryBlock, change: Change | None) -> None:
-        """Follow the log's version over the next entries, and set their `format`.
+        """Check that this code may apply the next entries, and set their `format` to their version.
 
-        `part` and `change` come from `split_by_version`.
+        All entries of `part` were written under one version. If the first of them records a change
+        of version, `change` describes that change, and `current` is updated.
 
         Raises:
             UpgradeRequiredError: this code must not apply the part.
@@ -198,7 +224,8 @@ class Versions:
     def require_listed(self, format: str) -> None:
         """Refuse to replay commands of a version that is missing from `readable_formats`.
 
-        This applies only to a class with the four plain methods; other machines get a warning.
+        This applies only to a class that has just `apply`, `query`, `save` and `load`, such as a
+        `SimpleStateMachine`. Other machines get a warning.
         """
         if self._must_list and format not in self.readable:
             raise StorageFormatError(
@@ -211,9 +238,11 @@ class Versions:
 
     @property
     def entry_format(self) -> str:
-        """The value of `Entry.format` for the next entry.
+        """The version that the machine is told, in `Entry.format`, for the next entry.
 
-        Among versions that have the same commands, each node names its own, so nodes may differ.
+        Normally that is the version under which the entry was written. If the code lists that
+        version in `same_commands_as`, it is the code's own version. So two nodes with different
+        code may see different values for one entry.
         """
         return self.own if (current := self.current) in self.alike else current
 
