@@ -300,7 +300,10 @@ class _Staged(PublishedSnapshot):
 
 
 def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> str:
-    """Sync a written snapshot and add its metadata; return its name in a store."""
+    """Sync the files that a machine has written for a snapshot, and add the metadata file.
+
+    Return the name that the snapshot's directory gets among the node's finished snapshots.
+    """
     try:
         refuse_reserved_names(directory)
     except SnapshotError as exc:
@@ -468,7 +471,11 @@ class SnapshotStore:
 
 
 def _kept_path(snapshot: Path) -> Path:
-    """Return an unused path to which foreign files in a snapshot, or a link to it, are moved."""
+    """Return an unused path beside a snapshot, for things that must outlive its deletion.
+
+    Files that other programs have put into the snapshot's directory are moved there. So is a
+    symbolic link that stands in place of that directory.
+    """
     return snapshot.with_name(f"kept-from-{snapshot.name}-{os.urandom(4).hex()}")
 
 

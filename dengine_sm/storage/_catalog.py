@@ -48,11 +48,16 @@ OTHER_ROWS = b"\0\1"
 """
 
 _ADDED_BYTES = 1024
-"""The most bytes of keys that the journal holds for one page; with more, the page is rewritten."""
-_JOURNALED_PAGES = 2048
-"""A write that adds keys to more pages than this rewrites those pages, and skips the journal.
+"""The most bytes of new keys that may wait in the journal for one page of the key catalog.
 
-Otherwise a later, small write would have to rewrite them all.
+New keys go to the journal first, because rewriting a page for each key would be slow. Beyond this
+limit, the page is rewritten with them.
+"""
+_JOURNALED_PAGES = 2048
+"""The most pages of the key catalog for which one write may put its new keys into the journal.
+
+The journal only postpones the rewriting of pages. A larger write rewrites its pages at once,
+because a later, small write would otherwise have to do all that work.
 """
 _BUILT_ROWS = 1 << 16
 
@@ -74,9 +79,10 @@ def has_catalog(rows: Reader) -> bool:
 
 
 def build_catalog(engine: Engine) -> None:
-    """Build the catalog of an engine whose rows were just checked and found complete.
+    """Store a second list of all keys, the catalog, by which later reads notice a lost row.
 
-    The call may be interrupted and repeated.
+    The caller must have checked that no row is missing now. The call may be interrupted and
+    repeated.
     """
     with closing(engine.view()) as view:
         if others := [key for key, _ in view.scan(PAGES, OTHER_ROWS)]:
@@ -140,15 +146,20 @@ class _CatalogView:
 
 
 def catalog_follower(engine: Engine) -> Callable[[View], View]:
-    """Return a function that wraps a view of a shared reader in the catalog's checks.
+    """Return a function that adds the check for lost rows to a view of another process's engine.
 
-    Another process may write the engine, so a wrapped view reads the journal when it needs it.
+    A wrapped view compares its reads with the catalog, which is a stored second list of all keys.
+    It reads the catalog's newest keys from the engine, since only the writer has them in memory.
     """
     return partial(_CatalogView, _longest_bound(engine), FollowedJournal())
 
 
 class Cataloged:
-    """Wraps an open engine: checks reads against its catalog, and updates that with each write."""
+    """Wraps an open engine, and notices when the engine has lost a row.
+
+    For that, it stores a second list of all keys, the catalog, and updates it with each write. A
+    read raises `CorruptionError` if it finds no row for a key that the catalog lists.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -157,7 +168,9 @@ class Cataloged:
         self._version = self._journal.latest
         """The newest version of the journal that the engine is known to have stored."""
         self._is_in_doubt = False
-        """Whether a write is under way or has failed, so the engine may or may not have it."""
+        """Whether it is unknown if the engine has stored the last write, which is running or has
+        failed. The journal in memory may then be wrong, and is reloaded before its next use.
+        """
         self._cache = PageCache()
         self._absent: dict[bytes, bytes] = {}
         """The page name of each key that the latest `get_many` did not find.
@@ -246,7 +259,10 @@ class Cataloged:
     def _changes(
         self, rows: Mapping[bytes, bytes | None], find: _Find, added: Added
     ) -> tuple[dict[bytes, list[bytes]], dict[bytes, list[bytes]]]:
-        """Return the keys that a write adds, and those that it deletes, by the name of the page."""
+        """Return the keys that a write creates, and the existing keys that it deletes.
+
+        Each dict groups its keys by the name of the catalog page that covers them.
+        """
         absent, self._absent = self._absent, {}
         new: dict[bytes, list[bytes]] = {}
         deleted: dict[bytes, list[bytes]] = {}
@@ -266,9 +282,10 @@ class Cataloged:
     def _rewrite(
         self, due: list[bytes], find: _Find, take_keys: Callable[[Page], list[bytes]]
     ) -> Iterator[list[Page]]:
-        """Yield the new pages that replace each page which covers one of the sorted keys `due`.
+        """Rebuild each catalog page that covers a key of `due`, and yield its replacements.
 
-        A page that has become empty is merged with the next page.
+        `due` is sorted. `take_keys` returns the keys that a page has to list from now on. A page
+        with too many keys is split, and an empty page is merged with the next page.
         """
         done: bytes | None = b""
         for key in due:
@@ -281,9 +298,11 @@ class Cataloged:
 
     @contextmanager
     def _pages(self) -> Iterator[tuple[_Find, Added]]:
-        """Yield a function that returns the page of a key, and the keys in the journal.
+        """Give access to the catalog of keys during a `with` block, as the pair `(find, added)`.
 
-        Only the writing thread calls this. After a failed write, it first reloads the journal.
+        `find(key)` returns the stored page that covers a key. `added` has the journal's new keys,
+        which are in no page yet. Only the writing thread calls this. After a failed write, it first
+        reloads the journal.
         """
         if self._is_in_doubt:
             self._journal = Journal(self._engine)

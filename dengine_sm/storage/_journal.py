@@ -19,9 +19,10 @@ _SHARDS = 256
 _FOLLOWED_VERSIONS = 8
 
 Added: TypeAlias = list[dict[bytes, bytes]]
-"""The journal's packed keys, by the name of their page.
+"""The new keys that are not yet written into their pages of the key catalog.
 
-The dict is split into shards, so that a write has to copy only the few shards that it changes.
+It maps the name of a page to that page's new keys, packed into one `bytes`. The mapping is split
+into several dicts by the hash of the name, so that a write copies only the few that it changes.
 """
 
 
@@ -40,7 +41,10 @@ def _add(changes: Iterable[tuple[bytes, bytes]], added: Added) -> None:
 
 
 def _copied(added: Added, names: Collection[bytes]) -> Added:
-    """Return a copy of the journal's keys, in which the caller may change the pages `names`."""
+    """Copy `added`, so that the entries for the pages `names` can be changed in the copy alone.
+
+    Only the dicts that hold those entries are copied. The others are shared with the original.
+    """
     added = [*added]
     is_few = len(names) < _SHARDS
     for shard in {hash(name) % _SHARDS for name in names} if is_few else range(_SHARDS):
@@ -66,24 +70,26 @@ def _read(reader: Reader, name: bytes) -> tuple[Any, int]:
 
 
 class Version:
-    """One version of the journal: the keys that its rows before the number `end` have added.
+    """The content of the key catalog's journal between two writes.
 
-    `added` never changes, so readers in any thread may use it.
+    The journal is a series of numbered rows, and `end` is the number that its next row gets.
+    `added` has the journal's keys. It never changes, so readers in any thread may use it.
     """
 
     def __init__(self, end: int, added: Added) -> None:
         self.end, self.added = end, added
         self.next: Version | None = None
-        """The following version of the journal.
+        """The version of the journal after the next write; None for the newest version.
 
-        It is set before the engine stores it, so that a reader finds every version that a view
-        shows.
+        The writer sets this link before it writes to the engine. So a reader whose view already
+        shows that write can always follow the links to the matching version.
         """
 
     def added_in(self, view: View) -> Added:
-        """Return the journal's keys as a view shows them, from this version or a later one.
+        """Return the keys that the journal had at the moment when `view` was opened.
 
-        The view must have been opened after the engine had stored this version.
+        This follows `next` from this version to the version of that moment. So the view must have
+        been opened after the engine had stored this version.
         """
         version: Version | None = self
         end = self.end if self.next is None else _read(view, HEAD)[0][1]
@@ -95,16 +101,21 @@ class Version:
 
 
 class Journal:
-    """The journal of an engine, for the thread that writes."""
+    """Records the new keys that are not yet written into the pages of the key catalog.
+
+    Appending one row to this journal is cheaper than rewriting a page for each new key. Only the
+    thread that writes to the engine uses this object.
+    """
 
     def __init__(self, reader: Reader) -> None:
         (first, end), _ = _read(reader, HEAD)
         self._sizes: deque[int] = deque()
         self._bytes = 0
         self._since: OrderedDict[bytes, int] = OrderedDict()
-        """For each page with keys in the journal, the number of the first row that has such keys.
+        """Maps each catalog page that has new keys in the journal to the number of the oldest
+        journal row with one of those keys.
 
-        The numbers are in ascending order.
+        The page that has waited longest comes first, and is the first to be rewritten.
         """
         added: Added = [{} for _ in range(_SHARDS)]
         for number in range(first, end):
@@ -118,7 +129,10 @@ class Journal:
         return {HEAD: _row(HEAD, [0, 0])}
 
     def overdue(self) -> Iterator[bytes]:
-        """Yield the names of the pages to write now, so that the journal keeps its limits."""
+        """Yield the names of the catalog pages that must be rewritten because the journal is full.
+
+        These pages have keys in the journal's oldest rows, which can be deleted afterwards.
+        """
         end, size = self.latest.end, self._bytes
         first = end - len(self._sizes)
         for oldest in self._sizes:
@@ -131,11 +145,12 @@ class Journal:
             yield name
 
     def append(self, changes: dict[bytes, bytes]) -> dict[bytes, bytes | None]:
-        """Make the next version, and return the rows that store it.
+        """Add one write's new keys to the journal; return the rows for the caller to store.
 
         Args:
-            changes: the new packed keys by the name of their page. Empty bytes mean that the page
-                is rewritten with its keys, which leave the journal.
+            changes: maps the name of a catalog page to its new keys, packed. Empty bytes mean that
+                the page is being rewritten, so the journal drops the keys that it has for that
+                page.
         """
         number, added = self.latest.end, _copied(self.latest.added, changes)
         row = _row(_name(number), [[*changes], [*changes.values()]])

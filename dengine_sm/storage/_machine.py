@@ -92,10 +92,11 @@ class MachineOnEngine(BaseStateMachine):
         """The engine without this package's wrappers; see `SupportsEngine`."""
         self._storage = storage
         self._files: StateFiles | None = None
-        """Keeps the descriptors of the state's files open while the engine is open.
+        """Keeps this process from closing any descriptor of the engine's files while the engine is
+        open.
 
-        Otherwise a shared reader in this process could close them, and so release the engine's
-        locks.
+        POSIX releases a process's locks on a file when any descriptor of that file is closed. So a
+        second reader of the state in this process could otherwise release the engine's locks.
         """
         self._complete_rows, self._applied_in = complete_rows, applied_in
         # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
@@ -128,11 +129,14 @@ class MachineOnEngine(BaseStateMachine):
         return files
 
     def _begin(self) -> None:
-        """Read the state of the engine that was just opened, and admit readers."""
+        """Load what the subclass keeps in memory, and begin to allow reads.
+
+        `start` calls this hook just after it has opened the engine.
+        """
         raise NotImplementedError
 
     def _end(self) -> None:
-        """Release what uses the engine, before it closes."""
+        """Let a subclass stop whatever still uses the engine, just before `stop` closes it."""
 
     def _read_state(self) -> None:
         """Read from the engine the bookkeeping that the machine keeps in memory."""

@@ -39,7 +39,10 @@ class MemoryView:
         """For each key that was written since the view was opened, the value that it had before."""
         self.deleted: SortedList[bytes] | None = None
         self.is_ordered = False
-        """Whether the engine's sorted list has all keys that were written before the view opened.
+        """Whether a scan of this view has already brought the engine's sorted list of keys up to
+        date.
+
+        Once is enough, because the view does not show keys that are written later.
         """
 
     def get(self, key: bytes) -> bytes | None:
@@ -91,10 +94,14 @@ class MemoryEngine(Engine):
 
     has_checksums = True
     skips_preflight = True
-    """The node compares an engine with a dict before it starts, and this one is a dict."""
+    """Turns off the test in which a starting node checks that an engine behaves like a dict. This
+    engine is a dict.
+    """
     pack = staticmethod(untracked)
-    """Makes a row of the key-value history without encoding it: the old values are in memory
-    anyway.
+    """The function that turns a tuple of changes into a row of the key-value store's history.
+
+    Engines on disk encode the tuple. This engine keeps the tuple itself, which saves copying values
+    that are in memory already.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -107,18 +114,24 @@ class MemoryEngine(Engine):
         self._rows: dict[bytes, bytes | None] = {}
         self._value_bytes = 0
         self._views: set[ref[MemoryView]] = set()
-        """The open views, held weakly: a signal handler's exception may keep a reader from closing
-        one.
+        """Weak references to the open views, for which each write saves the values that it
+        overwrites.
+
+        They are weak because a reader that is interrupted, as by Ctrl-C, may never close its view.
         """
         self._bookkeeping: SortedList[bytes] = SortedList()
-        """The keys before `DATA`, always sorted.
+        """The keys of the machine's internal rows, which are those below `DATA`, in sorted order.
 
-        Applying a chunk scans these keys, and cannot wait until all keys are sorted into `_order`.
+        All other keys are sorted only when a scan needs them, which can take long. These keys are
+        kept sorted at all times, because applying a chunk scans them and must not wait.
         """
         self._order: SortedList[bytes] | None = None
         self._unordered: set[bytes] | None = None
         self._in_steps: Mapping[bytes, bytes | None] | None = None
-        """The rows of a running `write_in_steps`, until it has finished its deletions; else None.
+        """The rows that `write_in_steps` is writing; None while it does not run.
+
+        That method deletes rows a few at a time. Readers look here first, so that they see the
+        whole write at once.
         """
         # `get` becomes the dict's own method, because a call of a wrapper costs as much as the
         # read.
@@ -145,7 +158,10 @@ class MemoryEngine(Engine):
         return self._rows.get(key)
 
     def value(self, key: bytes, start: int = 32) -> bytes | None:
-        """Return a key's value from an offset on; the default skips a key-value row's header."""
+        """Return a key's value without its first `start` bytes; None if the key is absent.
+
+        The default of 32 bytes is the header that the key-value store puts before each value.
+        """
         if (written := self._in_steps) is None:
             row = self._rows.get(key)
         else:
@@ -236,9 +252,10 @@ class MemoryEngine(Engine):
     def page(
         self, start: bytes, stop: bytes | None, deleted: SortedList[bytes] | MemoryView
     ) -> tuple[list[bytes], bool]:
-        """Return the first 1,024 keys of a range in order, and whether the range ends there.
+        """Return the first 1,024 keys of a range in order, and whether the range has no more.
 
-        The keys of `deleted` that fall among them are added, because a view still shows those keys.
+        `deleted` has the keys that were deleted after the caller's view was opened. The view still
+        has to show them, so those in the returned part of the range are added.
         """
         if stop is not None and stop <= DATA:
             with self._lock:

@@ -104,7 +104,11 @@ class ModelledEngine:
         """The owner and the name of the method that was called last."""
         self._create, self._is_strict = create, is_strict
         self._unclosed: dict[object, Any] = {}
-        """Maps this object and each `ModelledView` to its open engine or view, oldest first."""
+        """The engine and the views that still have to be closed, in the order of opening.
+
+        Each is stored under its wrapper: the engine under `self`, and a view under its
+        `ModelledView`.
+        """
 
     def method(self, owner: object, name: str, arguments: str = "") -> Any:
         """Record a call that is about to be made, and return the method to call.

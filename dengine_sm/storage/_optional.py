@@ -14,9 +14,11 @@ class SupportsSealing(Protocol):
 
 
 class SupportsLateCheck(Protocol):
-    """An engine with `SupportsSealing` that raises on a damaged page, and never crashes.
+    """An engine whose files may be checked for damage in the background, even after a kill.
 
-    After a kill, such an engine can be checked in the background; see `Engine.has_checksums`.
+    The node then uses the files before the check is done. So reading a damaged file must raise an
+    exception, and never crash the process. The engine also needs `SupportsSealing`; see
+    `Engine.has_checksums`.
     """
 
     def is_as_written(self) -> bool:

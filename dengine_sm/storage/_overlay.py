@@ -49,9 +49,9 @@ class Overlay(Patched):
     """Collects changes, and rolls them back to a savepoint."""
 
     is_replaying = False
-    """Whether the changes come from replaying the calls in an earlier release's log.
+    """Whether a `Machine`'s commands are being run again from the log of an earlier release.
 
-    Such calls must give the same results as they gave in that release.
+    Code that finds this flag set keeps that release's behaviour, so that the results are the same.
     """
 
     def __init__(self, rows: Rows) -> None:
@@ -68,22 +68,32 @@ class Overlay(Patched):
         set.
         """
         self.has_missed_index = False
-        """Whether a read has needed an index that the stored rows do not have yet.
+        """Whether a command or query has tried to use a table's index that is not deployed or built
+        yet.
 
-        The flag is needed because user code may catch the error of that read.
+        That attempt raises `IndexNotReady`, but the user's code may catch it. This flag still tells
+        the node that the index is needed.
         """
         self.unenforced_index = ""
-        """The label of a unique index that is declared but not deployed, if a row got a value in
-        it.
+        """The name of a new unique index for which a command has written a value; otherwise empty.
+
+        The code declares the index, but it is not deployed yet, so nothing has checked that the
+        value is unique. The node then tries to deploy the index, and to run the command again.
         """
         self._undo: list[dict[bytes, bytes | None]] = [{}]
-        """For each savepoint, the earlier entries of `changes` for the keys that it has changed."""
+        """What a rollback has to restore, as one dict for each open savepoint, after one for
+        changes outside any savepoint.
+
+        A dict maps each key that was written to its previous value in `changes`, or to `_ABSENT`.
+        """
         self.released: Iterable[bytes] = ()
         """The keys that were written in the savepoint that was released last."""
         self.deferred: dict[bytes, Callable[[], None]] = {}
-        """Writes that the innermost savepoint has put off until `settle`; a rollback drops them.
+        """Functions that make postponed writes, by a name. `settle` runs them, and a rollback drops
+        them.
 
-        The code that defers a write has to call `settle` before it reads the rows which that write
+        For example, a table collects a command's new index entries here, to write them together.
+        Code that postpones a write must call `settle` before it reads the rows that the write
         changes.
         """
         self._pins: dict[ref[Pinned], dict[bytes, bytes | None]] = {}
@@ -199,7 +209,10 @@ class Overlay(Patched):
 
 
 class Pinned:
-    """The rows of an overlay at one moment, for as long as this object lives."""
+    """A read-only view of an `Overlay`'s rows as they were when the view was created.
+
+    The overlay saves overwritten values for the view until the view is garbage collected.
+    """
 
     __slots__ = ("__weakref__", "_overlay", "overwritten")
 

@@ -15,7 +15,10 @@ END = b"\xfe"
 """The byte that follows each packed key. Within keys, FD becomes FD 00, and FE becomes FD 01."""
 
 _PAGE_KEYS, _PAGE_BYTES = 64, 2048
-"""The number of keys, or of their bytes, in a new page. A page is split at twice as much."""
+"""The target size of a page of the key catalog, as a number of keys and as their total bytes.
+
+A page that is rewritten with twice as many keys or bytes is split.
+"""
 _CACHED_BYTES = 64 << 20
 _OVERHEAD_BYTES = 256
 """The rough number of bytes that Python needs for each cached page, beside its body."""
@@ -68,7 +71,10 @@ class Page(NamedTuple):
         return self.low <= key and (self.high is None or key < self.high)
 
     def lists(self, key: bytes, added: bytes) -> bool:
-        """Tell whether a key is in the page, or among the packed keys that were added to it."""
+        """Tell whether this page or `added` has a key.
+
+        `added` has the page's new keys, packed, which still wait in the journal.
+        """
         wanted = END + packed(key)
         return wanted in self.body or wanted in END + added
 
@@ -105,7 +111,11 @@ def _separator(before: bytes, key: bytes) -> bytes:
 def pages_of(
     low: bytes, high: bytes | None, keys: list[bytes], longest_bound: int | None
 ) -> list[Page]:
-    """Return pages of the right size for a range and its keys, which are in order."""
+    """Split the sorted `keys` of the range from `low` to `high` into pages of the key catalog.
+
+    The boundary between two pages becomes part of a row's key. So no split is made where the
+    boundary would be longer than `longest_bound` bytes.
+    """
     parts = min(max(len(keys) // _PAGE_KEYS, len(b"".join(keys)) // _PAGE_BYTES), len(keys))
     pages, first = [], 0
     for part in range(1, parts):

@@ -42,7 +42,10 @@ class Rows(Protocol):
 
 
 def blocks_of(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[list[bytes]]]:
-    """Cut rows into blocks, at places that depend on the rows alone."""
+    """Group rows into blocks `[keys, values]` of 1,024 rows or about 1 MiB, whichever is less.
+
+    The same rows always give the same blocks, so that equal states give identical snapshots.
+    """
     keys: list[bytes] = []
     values: list[bytes] = []
     size = 0

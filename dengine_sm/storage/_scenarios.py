@@ -50,9 +50,11 @@ def scenarios(is_durable: bool) -> list[tuple[str, Scenario]]:
 
 
 def short_history(calls: Sequence[str]) -> list[str]:
-    """Shorten the calls of a failed scenario: omit the reads that passed, and their views.
+    """Shorten the list of engine calls that is shown when a test of an engine has failed.
 
-    Earlier calls that equal the failed read are kept, because they may have filled a cache.
+    The last call is the one that failed. Earlier reads are left out, and so are views that only
+    served those reads. But a read that equals the failed call is kept, because it may have filled a
+    cache.
     """
     kept: list[str] = []
     for call in calls[:-1]:
@@ -86,7 +88,10 @@ def _scan_ranges(engine: ModelledEngine) -> None:
 
 
 def _hold_views(engine: ModelledEngine) -> None:
-    """Read a view for the first time after a write, and after another view has closed."""
+    """Check that a view keeps showing the rows that the engine had when the view was opened.
+
+    This must hold even if the view is first read after a write, and after a newer view is closed.
+    """
     engine.write(_ROWS)
     old = engine.view()
     engine.write(_CHANGES)

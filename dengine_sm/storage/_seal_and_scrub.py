@@ -45,7 +45,11 @@ CompleteRows: TypeAlias = Callable[[Rows], Iterator[tuple[bytes, bytes]]]
 
 _SEAL, _OPEN = "SEAL", "SEAL.open"
 _SEALED_BYTES = 16 << 20
-"""The least size of a state that gets a seal. Checking all rows of a smaller one takes under 1 s.
+"""The least size of a state for which a clean stop stores checksums of its files, in the file
+`SEAL`.
+
+They spare the next start the wait for a check of all rows. For a smaller state, that check takes
+less than a second anyway.
 """
 
 
@@ -67,9 +71,11 @@ def unseal(directory: Path) -> None:
 
 
 def mark_open(directory: Path) -> FileIO | None:
-    """Create and lock the file `SEAL.open`, which shows that a node has accepted the files.
+    """Create and lock the file `SEAL.open` in a state's directory.
 
-    The returned file holds the lock until it is closed. The result is None if the disk refused.
+    The lock tells readers in other processes that a running node takes care of checking the state
+    for damage. The returned file holds the lock until it is closed. The result is None if the disk
+    refused.
     """
     new, file = directory / f"{_OPEN}.new", None
     try:
@@ -150,7 +156,10 @@ def _fingerprint(paths: list[Path]) -> bytes:
 
 
 def scrub(view: Callable[[], View], complete_rows: CompleteRows, directory: Path) -> None:
-    """Count all rows, and look up every key, while writes go on; ends when `view` raises.
+    """Check a state for lost rows in the background, while writes go on.
+
+    This counts all rows, and then looks up every key. It opens new views often by calling `view`,
+    which raises once the engine is being closed, and so ends the check early.
 
     Raises:
         CorruptionError: rows are damaged or missing.

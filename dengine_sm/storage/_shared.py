@@ -71,7 +71,11 @@ class CheckedReader:
 
 
 class _SharedView(CheckedView):
-    """A view of a `CheckedReader`, which keeps the engine's locks even after the reader closes."""
+    """A view that a `CheckedReader` has opened, and that stays usable after the reader is closed.
+
+    It holds the state's file descriptors open, because closing one would release the engine's
+    locks.
+    """
 
     def __init__(self, view: View, has_added_checksums: bool, files: StateFiles) -> None:
         self._view, self._has_added_checksums = view, has_added_checksums

@@ -72,7 +72,10 @@ class _RecentRows:
 
     @property
     def generations(self) -> _Generations:
-        """The newer rows and the older ones, for readers; each may take half of the cache."""
+        """The two dicts of the cache: the newer rows, and then the older rows.
+
+        A reader looks in them in that order. Each may grow to half of the cache's size limit.
+        """
         return self._rows, self._older
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -82,7 +85,10 @@ class _RecentRows:
         return [*map(self._rows.get, keys, map(self._older.get, keys))]
 
     def add(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Add rows; the older generation is evicted when there are too many."""
+        """Add written rows to the cache, which has one dict of newer rows and one of older rows.
+
+        When the newer rows fill half of the cache, they replace the older rows, which are dropped.
+        """
         if _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:  # a copy would hold the interpreter lock
             self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
             return
@@ -108,7 +114,7 @@ class StoredEngine:
     """
 
     pack = staticmethod(encode)
-    """Encodes several values as one row of the key-value history."""
+    """The function that encodes a tuple of changes as a row of the key-value store's history."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -137,7 +143,10 @@ class StoredEngine:
         It is None if the engine does not support sealing, or may be damaged.
         """
         self._mark: tuple[Path, FileIO] | None = None
-        """The engine's directory and its locked file `SEAL.open`, if `mark_open` has created one.
+        """The engine's directory and the locked file `SEAL.open` in it; None if there is no such
+        file.
+
+        The lock tells readers in other processes that this node takes care of checking the state.
         """
         self._scrubbing: threading.Thread | None = None
         self.damage: CorruptionError | None = None
