@@ -276,11 +276,12 @@ class Call(Stream):
             self._fail(exc)
 
     def _answer(self, message: bytes, request: bytes | None = None) -> None:
-        """Send headers, message and trailers, in one piece if possible.
+        """Send the whole response of a unary call: headers, message and trailers, at once if small.
 
         Args:
             message: the answer.
-            request: the request, if the handler may be called again to make the answer later.
+            request: the call's request, if its handler is safe to repeat. While the client is slow
+                to read, a long answer is then dropped to save memory, and computed again later.
         """
         connection, size = self.connection, len(message) + PREFIX.size
         if (

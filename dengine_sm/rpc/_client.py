@@ -50,7 +50,9 @@ _OF_HTTP = {
 Source: gRPC's http-grpc-status-mapping.md.
 """
 _SILENT_TICKS = 2
-"""The number of ticks without input that proves that the server was silent for a whole second."""
+"""The number of the connection's once-a-second checks without input after which the server counts
+as silent. A single check could come just after the last input.
+"""
 _NAP_S = 10
 """The seconds for which an idle connection skips its ticks, since each tick wakes the process."""
 

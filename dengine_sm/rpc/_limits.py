@@ -43,9 +43,10 @@ class Limits:
     header_bytes: int = 16 << 10
     handshake_s: float = 10.0
     upload_s: float = 60.0
-    """The time that a message may take to arrive.
+    """The time limit for receiving one message, from its first byte to its last.
 
-    Before that, a large message may wait for free memory for the same time.
+    A large message may first have to wait for free memory. That wait has the same limit, and the
+    time then starts again.
     """
     idle_s: float = 300.0
     """The silence after which a connection is closed. If it has calls, the peer is pinged first."""
@@ -71,7 +72,10 @@ class Total:
         self.waiting: deque[Callable[[], bool]] = deque()
 
     def offer(self) -> None:
-        """Admit the large messages that wait for memory, until one of them does not fit."""
+        """Give freed memory to the large incoming messages that wait for it, in their order.
+
+        This stops at the first message that does not fit, and moves it to the end of the queue.
+        """
         for _ in range(len(self.waiting)):
             enter = self.waiting.popleft()
             if not enter():
@@ -108,11 +112,14 @@ class Memory:
             self._total.offer()
 
     def wait(self, enter: Callable[[], bool]) -> bool:
-        """Call `enter` now and whenever memory becomes free, until it returns True.
+        """Reserve memory for a large incoming message, now or as soon as enough is free.
+
+        `enter` tries to reserve the memory. It is called now, and again whenever memory is freed,
+        until it returns True.
 
         Returns:
-            False if too many messages wait already. Each holds its first bytes in memory, and
-            together they must leave room for a whole message.
+            False if the queue of waiting messages is full. The queue is limited, because the first
+            bytes of each waiting message already take memory, and a whole message must still fit.
         """
         waiting = self._total.waiting
         if enter():

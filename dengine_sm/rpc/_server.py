@@ -245,7 +245,11 @@ class Server:
         return connection.unsent_bytes - (self._oversized_bytes() if is_sender else 0)
 
     async def wait_for_room(self) -> None:
-        """Return when no oversized answer is being sent; disconnect a reader that is too slow."""
+        """Wait until the server can send another very large answer; it sends one at a time.
+
+        Very large means more than a quarter of `Limits.output_bytes`. A client that reads such an
+        answer too slowly is disconnected.
+        """
         while True:
             # Sleep before looking, so that an answer that a handler has just returned is seen.
             await asyncio.sleep(0.05)

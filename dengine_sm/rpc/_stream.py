@@ -40,7 +40,10 @@ class Stream:
 
     # The connection maintains the following attributes.
     credit = 0
-    """The bytes that the peer has granted beyond its initial window, minus the bytes sent."""
+    """The bytes that the peer has granted for this stream by WINDOW_UPDATE, minus the bytes sent.
+
+    This side may still send `connection.peer_window + credit` bytes on the stream.
+    """
     window = WINDOW
     """The bytes that the peer may still send on this stream."""
     unsent = memoryview(b"")

@@ -232,7 +232,7 @@ class Access:
     # Users
 
     def needs_login(self) -> bool:
-        """Use the node's present users, and tell whether clients have to log in."""
+        """Tell whether clients have to log in; first reload the users if they have changed."""
         stored = self._node.users()
         if stored is not self._stored and stored is not None:  # None means a stopped node
             self._use(Users.from_command(stored))

@@ -46,14 +46,19 @@ _OWN_SERVICES = (
 )
 _OWN_PATHS = tuple(f"/{one.full_name}/" for one in _OWN_SERVICES)
 _NEED_ETCD = ("/v3", "/version", "/health", "/metrics")
-"""The beginnings of the HTTP paths that need etcd's API. The metrics list all of its methods."""
+"""The prefixes of the HTTP paths whose first request makes the server load its etcd-compatible API.
+
+`/metrics` is among them, because it shows a counter for each method of that API.
+"""
 _CUT_OFF = "this node is cut off from the log"
 """The status message of a node without its log. `Client` recognises this exact text.
 
 It names no cause, because the caller may not be authenticated yet.
 """
 _NEED_LEADER = {"Watch", "WatchMembership", "WatchQuery", "GetClusterMetadata", "DiscoverLeader"}
-"""The methods of `_OWN_SERVICES` that a cut-off node refuses, so that clients go elsewhere."""
+"""The gRPC methods that a node refuses while it cannot reach its shared log, so that clients try
+another node. Methods of the same name in etcd's API are not meant.
+"""
 _OF_APPLICATIONS = ("/CallMachine", "/WatchQuery", "/ListJobs", "/ChangeJobs", "/ReportQueries")
 """The methods that need a `Machine`.
 
@@ -404,7 +409,10 @@ class _Conversation:
 
     @property
     def has_room(self) -> bool:
-        """Whether the client has room for a message, and the user's rights are unchanged."""
+        """Whether a message can be sent now without waiting.
+
+        That is so if all earlier messages were sent, and the user's rights have not changed.
+        """
         return self._call.has_room and self._is_allowed()
 
     def send_soon(self, response: bytes) -> None:

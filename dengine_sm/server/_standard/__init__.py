@@ -125,7 +125,10 @@ def _with_imports(found: list[Any]) -> list[Any]:
 
 
 def _describes(file: Any, request: Any) -> bool:
-    """Tell whether a request asks for a file, or for something in it."""
+    """Tell whether a gRPC reflection request asks for the `.proto` file with the descriptor `file`.
+
+    The request may name the file itself, or a symbol that the file defines, such as a service.
+    """
     if request.HasField("file_by_filename"):
         return bool(file.name == request.file_by_filename)
     kinds = (file.services_by_name, file.message_types_by_name, file.enum_types_by_name)
