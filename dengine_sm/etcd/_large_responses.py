@@ -47,18 +47,20 @@ _EVENTUAL = ReadConsistency.EVENTUAL
 convert_answer: ContextVar[Callable[[bytes], bytes] | None] = ContextVar("convert", default=None)
 """The JSON gateway's function that converts an encoded answer to JSON, or None for gRPC.
 
-`LongAnswers` calls it before it makes the next answer, so that conversions take turns too.
+`LongAnswers` builds long answers one at a time, to limit their memory. It calls this function
+before it begins the next answer, so that conversions run one at a time too.
 """
 
 
 class LongAnswers:
-    """Makes long answers one at a time, to bound their memory.
+    """Builds the long responses to etcd's calls one at a time, to limit the memory that they take.
 
-    It has two queues, so that answers of the usual size never wait for an oversized answer.
+    A response above `usual_bytes` is called oversized. Oversized responses wait in a queue of their
+    own, so that they never delay the other responses.
 
     Args:
-        usual_bytes: the size above which an answer is oversized.
-        wait_for_room: returns when the last oversized answer is sent.
+        usual_bytes: the size above which a response is oversized.
+        wait_for_room: returns when the previous oversized response has been sent.
     """
 
     def __init__(self, usual_bytes: int, wait_for_room: Callable[[], Awaitable[None]]) -> None:
@@ -68,7 +70,12 @@ class LongAnswers:
         self._making: set[asyncio.Task[Any]] = set()
 
     async def make(self, make: Make, most_bytes: int) -> bytes | None:
-        """Return an answer of any size; None if it exceeds both `usual_bytes` and `most_bytes`."""
+        """Build an encoded response of unknown size by calling `make`, when its turn has come.
+
+        The first attempt is limited to `usual_bytes`. If the response is larger, a second attempt
+        waits among the oversized responses. The result is None if the response exceeds `most_bytes`
+        too.
+        """
         await self._usual.acquire()
         answer = await self._finish(self._usual, make, self._usual_bytes)
         if answer is None and most_bytes > self._usual_bytes:
@@ -76,7 +83,10 @@ class LongAnswers:
         return answer
 
     async def make_oversized(self, make: Make, most_bytes: int) -> bytes | None:
-        """Return an answer that is known to be large; None if it exceeds `most_bytes`."""
+        """Build a response above `usual_bytes` by calling `make`; None if it exceeds `most_bytes`.
+
+        This first waits until the previous response of that size has been built and sent.
+        """
         await self._oversized.acquire()
         try:
             await self._wait_for_room()
@@ -117,7 +127,11 @@ def _reads(branch: tuple[Operation, ...]) -> Iterator[Range]:
 
 
 def repeats_keys(transaction: Transaction) -> bool:
-    """Tell whether a transaction's reads overlap, which can make its answer exceed the store."""
+    """Tell whether two reads in one branch of a transaction have overlapping ranges of keys.
+
+    Such a transaction returns some keys several times, so its answer can be larger than all the
+    stored data.
+    """
     return any(
         is_in_range(second.key, first.key, first.end)
         for branch in (transaction.success, transaction.failure)
@@ -197,7 +211,10 @@ def _without_reads(
 
 
 async def _with_reads(store: Store, wanted: Any, logged: Any, answer: Any, revision: int) -> Any:
-    """Complete the answer to an operation that was logged without its reads, from the history.
+    """Add the keys and values that were left out of a committed operation's answer.
+
+    If an answer is too large for a log entry's result, the operation is committed in a form that
+    returns no keys. This function reads those keys afterwards, from the store's history.
 
     `wanted` is the client's operation, `logged` is the operation that was committed in its place at
     `revision`, and `answer` is the answer to `logged`.

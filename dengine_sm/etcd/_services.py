@@ -61,7 +61,9 @@ VERSION = "3.7.0"
 """The version of etcd that this server imitates and reports. Clients choose features by it."""
 _SHORT_RANGE_BYTES = 64 << 10
 _TRANSACTION_BYTES = 32 << 20
-"""The size of answer that a read-only transaction may always have, since a writing one may too."""
+"""A read-only transaction may return this many bytes, even if the configured limits are lower. A
+transaction that writes may return as much.
+"""
 _CHUNK_BYTES = 1 << 20
 """The bytes of keys and values in one message of `RangeStream`."""
 _PIECE_BYTES = 256 << 10
@@ -80,10 +82,10 @@ class Etcd(Recipes, Auth):
         store: executes the commands on the node.
         url: where clients reach the node.
         logins: checks passwords.
-        max_answer_bytes: the size above which an answer is oversized. Oversized answers are sent
-            one at a time.
-        wait_for_room: returns when an oversized answer can be sent.
-        max_range_bytes: the size limit of the keys and values in an oversized answer.
+        max_answer_bytes: answers above this size are built and sent one at a time, to limit the
+            memory that they take.
+        wait_for_room: returns when the previous answer above `max_answer_bytes` has been sent.
+        max_range_bytes: the most bytes of keys and values that one answer may have.
     """
 
     def __init__(
@@ -120,9 +122,10 @@ class Etcd(Recipes, Auth):
         return self._range(request, consistency)
 
     def _entry_after_barrier(self, request: Any, barrier: asyncio.Future[None]) -> Any:
-        """Read one key on a shared log, once the barrier of a linearizable read has passed.
+        """Answer a linearizable read of one key, after the node has caught up with the shared log.
 
-        This is a plain callback, because a task or a thread would take longer than the barrier.
+        `barrier` is the finished future of that wait. This method is a plain callback, because
+        starting a task or a thread would take longer than the wait itself.
         """
         barrier.result()
         found = self._node.entry_at_once(request.key, ReadConsistency.EVENTUAL)
@@ -224,9 +227,13 @@ class Etcd(Recipes, Auth):
     async def _transact_large(
         self, refusal: RpcError, transaction: Transaction, *, is_delete: bool = False
     ) -> bytes:
-        """Retry a transaction that was rejected as too large, with its reads served from history.
+        """Retry a transaction that the machine has rejected because its answer was too large.
 
-        Raise `refusal` if it has another cause, or if the answer is still too large.
+        The retry is committed in a form that returns no keys. The keys are then read from the
+        store's history, where a higher limit applies.
+
+        `refusal` is the error of the first attempt. It is raised again if the size was not its
+        cause, or if the retry cannot return the answer either.
         """
         if refusal.message != rejection(TOO_LARGE).message or repeats_keys(transaction):
             raise refusal

@@ -115,9 +115,10 @@ class Store:
         return answer
 
     async def first_created(self, prefix: bytes, before: int = 0) -> RangeAnswer:
-        """Return the key under a prefix that was created first.
+        """Find the oldest key under a prefix, by the revision at which each key was created.
 
-        With `before`, return instead the last key that was created before that revision.
+        With `before`, find instead the newest of the keys that were created before that revision.
+        In the queue for a lock, these are the holder's key and the key just ahead of a waiter.
         """
         return await self.node.range(
             Range(

@@ -38,16 +38,19 @@ class _Watch(Watcher):
     first_revision = 0
     """The start revision that the client asked for.
 
-    No progress before this revision is reported, because the client would resume from there.
+    The watch gets no progress notification while the store is still short of this revision.
+    Otherwise a client that reconnects would resume at the notified revision, earlier than it has
+    asked.
     """
     is_idle = False
     """Whether nothing was sent for this watch since the last round of progress notifications."""
     _compacted = 0
 
     def start_at_compacted(self) -> None:
-        """Omit the previous values of the first revision, for a watch that starts at a compaction.
+        """Make the events of this watch's first revision omit the previous values of their keys.
 
-        etcd has compacted these values, and does not send them either.
+        This is for a watch that starts exactly at the revision up to which the history was
+        compacted. etcd no longer has the previous values there, so its clients expect none.
         """
         self._compacted = self.revision
         self._format = self._format, self.revision
