@@ -95,7 +95,9 @@ class Put:
     ttl_ms: int | None = None
     """Milliseconds of elapsed log time until the key is gone; None keeps it for ever."""
     lease: int | None = 0
-    """The key goes with this lease; 0 for none; None keeps that of the key, which must exist."""
+    """The id of the lease at whose end the key is deleted; 0 for no lease. With None, the key must
+    exist, and keeps its present lease.
+    """
     returns_previous: bool = False
     """Whether the answer in a transaction has what the key was before."""
 
@@ -117,7 +119,7 @@ class Delete:
 
     key: bytes
     end: bytes = b""
-    """As in `Range`."""
+    """The end of a range of keys that begins at `key`, as in `Range.end`; empty for one key."""
     returns_previous: bool = False
     """Whether the answer in a transaction has what the keys were before."""
 
@@ -164,7 +166,7 @@ class Compare:
     operand: bytes | int = 0
     """Bytes for the target `value`, else a number."""
     end: bytes = b""
-    """As in `Range`."""
+    """The end of a range of keys that begins at `key`, as in `Range.end`; empty for one key."""
 
     def __attrs_post_init__(self) -> None:
         """Refuse to compare bytes with a number."""
@@ -263,7 +265,9 @@ class Limits:
     max_value_bytes: int = 16 << 20
     max_sessions: int = 65_536
     history_bytes: int = 64 << 20
-    """Most that is kept of earlier changes; at least half of it is."""
+    """The most bytes of earlier changes that are kept. When the history outgrows this size, its
+    older half is dropped.
+    """
 
 
 @attrs.frozen
@@ -284,9 +288,10 @@ class SetUsers:
     """
 
     revision: int = 0
-    """The revision of the present users, plus 1.
+    """The `revision` of the latest accepted `SetUsers` command, plus 1.
 
-    With any other number the command is rejected, and its result has the present `SetUsers`.
+    With any other number, this command is rejected. The value of its result is then the latest
+    accepted `SetUsers` command, encoded.
     """
     users: bytes = b""
 

@@ -94,9 +94,10 @@ _EXPIRE_PER_ENTRY = 128
 A lease is always deleted with all its keys, so the last lease may exceed this limit.
 """
 _SEARCHED_RANGES = 16
-"""The most ranges of one command that are searched for keys whose lease is due.
+"""How many of one command's key ranges are searched for expired keys.
 
-A command with more ranges ends all leases that are due, because each search may read every key.
+Before a command uses a range, the expired keys in that range are deleted. Each such search may read
+every key. So a command with more ranges than this deletes all expired keys of the store instead.
 """
 _RECORD_BYTES = 128
 """The rough bytes that a history record or an answer's entry takes beside its key and row."""
@@ -120,15 +121,17 @@ _TRIMMED_ROWS = 16
 
 
 class Values:
-    """The values of a chunk's results, by position in the chunk.
+    """Holds the `value` field of each `ApplyResult` of a chunk, by the entry's position in it.
 
-    The values of puts without options are encoded only when some value is first read.
+    The result of a put without options is a revision. To save time, these revisions are converted
+    to bytes only when a caller first asks for any value.
     """
 
     def __init__(self, length: int) -> None:
         self.given: dict[int, bytes] = {}
         self.revisions: list[tuple[int, list[int]]] = []
-        """For each run of puts without options, the position of its first put, and all revisions.
+        """One pair for each series of consecutive puts without options: the position of the first
+        put in the chunk, and the revision that each put has produced.
         """
         self._length = length
         self._column: list[bytes | None] = []
@@ -151,9 +154,11 @@ class LongChunkError(Exception):
 
 
 class _Start:
-    """Reads the rows as they are before the chunk, and raises `LongChunkError` after `most_rows`.
+    """Reads the stored rows, without the changes of the chunk that is being executed.
 
-    Only scans count against that limit. A view of the engine is opened at the first scan.
+    Once scans have read more than `most_rows` rows, they raise `LongChunkError`, so that the caller
+    can execute the chunk in a thread instead. Reads of single keys do not count. A view of the
+    engine is opened at the first scan.
     """
 
     def __init__(self, engine: StoredEngine | MemoryEngine, most_rows: int | None) -> None:
@@ -223,15 +228,22 @@ class Execution:
         self._history = HistoryRow(engine.pack)
         """The new records of the history that are not in `rows` yet."""
         self._number = -1
-        """The number of the command's latest change, from 0; -1 until it changes a key."""
+        """Numbers the changes of keys that the current command makes, for the history: 0 after its
+        first change, 1 after its second, and -1 before any.
+        """
         self._left = 0
         """The number of bytes that the current transaction may still return."""
         self._rows_read = 0
         """The number of rows and history records that the current transaction has examined."""
         self._ranges = 0
-        """How many ranges with an `end` the current command has named so far."""
+        """How many key ranges the current command has used so far, not counting single keys. Beyond
+        `_SEARCHED_RANGES`, it is cheaper to delete all expired keys than to search each range for
+        them.
+        """
         self._room_bytes = large_answers_bytes
-        """The number of bytes that the large answers of this chunk may still take."""
+        """How many more bytes this chunk may return in results that are larger than `_LARGE_BYTES`.
+        Once these bytes are used up, such results lose their values, which limits the memory.
+        """
         self._new_due: list[tuple[int, bytes]] = []
         self._stored_due: Iterator[tuple[int, bytes]] | None = None
         self._next_stored: tuple[int, bytes] | None = None
@@ -280,7 +292,11 @@ class Execution:
     # Puts without options. They are most of all commands, so several are executed at a time.
 
     def _end_of_puts(self, puts: PlainPuts, times: list[tuple[int, int]], start: int) -> int:
-        """Return the end of the run of puts from `start` on that `_put_many` can execute."""
+        """Find the consecutive puts from `start` on that `_put_many` can execute in one step.
+
+        These puts have no options, have the same log time, and are within the size limits. The
+        result is the position after the last of them, or `start` if there is none.
+        """
         keys, values, limits = puts.keys, puts.values, self.state.limits
         if keys[start] is None or self.next_due[0] <= self.state.elapsed_ms:
             return start
@@ -298,7 +314,11 @@ class Execution:
         return stop
 
     def _put_many(self, position: int, keys: list[Any], values: list[bytes]) -> None:
-        """Execute a run of puts without options, as `_set` would, with one read of the engine."""
+        """Execute consecutive puts without options, and read all their old rows in one call.
+
+        The effect is that of calling `_set` for each put. `position` is the place of the first put
+        in the chunk.
+        """
         state = self.state
         if min(keys) < PLAIN:
             keys = [*map(stored_key, keys)]
@@ -349,7 +369,11 @@ class Execution:
         values: list[bytes],
         before: list[bytes | None],
     ) -> None:
-        """Put keys one by one, and update `before` for keys that this chunk has already changed."""
+        """Add the new row of each put to `self.rows`, one put after the other.
+
+        `before` has each key's row from before the chunk, for the history. If an earlier entry of
+        the chunk has changed a key, this method replaces that item by the newer row.
+        """
         rows, pack, unpack = self.rows, HEADER.pack, HEADER.unpack_from
         puts = zip(revisions, keys, values, before, strict=True)
         for at, (revision, stored, value, row) in enumerate(puts):
@@ -381,9 +405,10 @@ class Execution:
             self.values.given[position] = value
 
     def _has_room(self, value: bytes) -> bool:
-        """Count a result's value against the chunk's limit for large answers; tell whether it fits.
+        """Tell whether a result may keep its value, and subtract a large value from the budget.
 
-        A value that does not fit is omitted, and `decode_answer` then raises an error for the
+        To limit memory, the values above `_LARGE_BYTES` of one chunk share a budget of bytes. A
+        value that exceeds the budget is omitted, and `decode_answer` then raises an error for the
         caller.
         """
         if len(value) <= _LARGE_BYTES:
@@ -642,7 +667,8 @@ class Execution:
     def _end_lease(self, lease: bytes) -> None:
         """Delete the rows of a lease, but not its keys.
 
-        The lease may be gone already, because a private lease ends when its key is deleted.
+        The lease may be gone already. A key with its own time to live has a lease of its own, which
+        ends when that key is deleted.
         """
         row = self._get(LEASE + lease)
         if row is not None:
@@ -705,7 +731,10 @@ class Execution:
             self._expire_lease(lease_bytes(lease))
 
     def _peek_due(self) -> tuple[int, bytes]:
-        """Return the earliest deadline that `_pop_due` has not taken, whether new or stored."""
+        """Return the next lease deadline and its lease's id, without removing it from the queue.
+
+        The deadline is either a stored one, or one that this chunk has set. `_pop_due` removes it.
+        """
         if self._stored_due is None:
             self._stored_due = DEADLINES.scan(self._start, *self.next_due)
         if self._next_stored is None:
@@ -728,16 +757,22 @@ class Execution:
             self._store_history()
 
     def _limit_history(self, revision: int) -> None:
-        """Compact the older part of the history once the newer part has half of `history_bytes`."""
+        """Keep the history within `history_bytes`, by giving up its older half when that is due.
+
+        The revision `state.middle` divides the history into an older and a newer part. When the
+        newer part exceeds half of the limit, the older part is compacted, and `revision` becomes
+        the new dividing point.
+        """
         state = self.state
         if state.recent_bytes > _half(state.limits):
             state.compacted = max(state.compacted, state.middle)
             state.middle, state.recent_bytes = revision, 0
 
     def _store_history(self) -> None:
-        """Store the pending records of the history as one row in `rows`.
+        """Pack the history records that were collected so far into one row, and add it to `rows`.
 
-        Replicas may group the same records into other rows; their states still count as equal.
+        Another node may divide the same records into rows differently, because its chunks differ.
+        The states of both nodes still count as equal.
         """
         if self._history.revisions:
             self.rows.update([self._history.take_row()])

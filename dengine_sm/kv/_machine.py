@@ -74,10 +74,11 @@ _SHORT_ROWS = 4096
 Deleting this many rows takes about 30 ms.
 """
 _HUGE_ROWS, _WARY_CHUNKS = 50_000, 10_000
-"""After a chunk changes `_HUGE_ROWS` rows, the next `_WARY_CHUNKS` chunks that scan any row are
-applied in a thread.
+"""A chunk that changes `_HUGE_ROWS` rows or more can make later scans slow. So the next
+`_WARY_CHUNKS` chunks that scan at all are applied in a thread, and not on the event loop.
 
-RocksDB takes 0.4 s to scan one row next to a million deleted rows, until it compacts them.
+For example, RocksDB takes 0.4 s to scan one row next to a million deleted rows, until it compacts
+them.
 """
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
 
@@ -141,9 +142,10 @@ class KeyValueStateMachine(MachineOnEngine):
         self._trimmed = HISTORY
         self._users = NO_USERS
         self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
-        """The chunk that `prepare` got last, and its execution.
+        """The latest chunk that `prepare` has executed ahead of time, and the changes that it has
+        computed. `apply_chunk` reuses these changes if it gets the same chunk.
 
-        The execution is None if the chunk scans so many rows that it has to run in a thread.
+        The second item is None if the chunk scans so many rows that it has to run in a thread.
         """
         self._answers_bytes = NEVER
         self._wary_chunks = 0
@@ -169,7 +171,8 @@ class KeyValueStateMachine(MachineOnEngine):
     def _refuse_until_reset(self, format: str) -> None:
         """Make reads and writes fail until `reset`, because the storage holds another format.
 
-        `start` itself must succeed, because a node resets a given instance only after starting it.
+        `start` does not raise this error itself. A node that is given a machine instance starts
+        that instance first and resets it afterwards, so a failing `start` would prevent the reset.
         """
         text = (
             f"{self.directory}: holds {format}, expected {self.snapshot_format}; nothing was "
@@ -221,7 +224,11 @@ class KeyValueStateMachine(MachineOnEngine):
     # Applying
 
     def limit_answers(self, max_bytes: int) -> None:
-        """Omit the answers over 64 KiB that exceed `max_bytes` in one chunk."""
+        """Limit the total size of the large answers of one chunk to `max_bytes`.
+
+        An answer is large if it has over 64 KiB. A large answer beyond the limit is omitted, but
+        its command still takes effect.
+        """
         self._answers_bytes = max_bytes
 
     def prepare(self, chunk: Sequence[Entry]) -> None:
@@ -234,9 +241,11 @@ class KeyValueStateMachine(MachineOnEngine):
             self._prepared = chunk, execution
 
     def renewals_during(self, chunk: Sequence[Entry]) -> Renewals | None:
-        """Prepare the next chunk; if it needs a thread, return what answers lease renewals.
+        """Prepare the next chunk; if it is slow, return an object that answers lease renewals.
 
-        The node uses the result while that chunk is being applied. For a short chunk it is None.
+        A chunk that scans many rows is applied in a thread. Meanwhile, the node uses the returned
+        object to answer renewals, so that their clients need not wait. For any other chunk, the
+        result is None.
         """
         if self._prepared is None or self._prepared[0] is not chunk:
             self.prepare(chunk)
@@ -423,7 +432,9 @@ class KeyValueStateMachine(MachineOnEngine):
     def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None:
         """Return the store's revision and one key without opening a view.
 
-        The result is None if that is not safe: some keys have expired, or a write came between.
+        This is faster than `range`. The result is None if some keys have expired and are not
+        deleted yet, or if a write has happened during this call; the caller then has to use
+        `range`.
         """
         state = self._present()
         stored = stored_key(key)
@@ -455,7 +466,11 @@ class KeyValueStateMachine(MachineOnEngine):
     def events_at_once(
         self, revision: int, key: bytes, end: bytes
     ) -> tuple[int, list[Event]] | None:
-        """Do what `events` does; None if that is too slow for the event loop."""
+        """Return the store's revision and the changes from `revision` on, if there are only a few.
+
+        The result is None if the store has had over 1,000 changes since then, because reading them
+        would block the event loop. The arguments are those of `events`.
+        """
         with self._view() as (view, state):
             events = _reads.few_events(view, state, revision, key, end)
             return None if events is None else (state.revision, events)
@@ -463,7 +478,10 @@ class KeyValueStateMachine(MachineOnEngine):
     def events_page(
         self, revision: int, key: bytes, end: bytes, max_bytes: int
     ) -> tuple[int, list[Event]]:
-        """Do what `events` does for about `max_bytes`, and return the last revision read."""
+        """Return the last revision read, and about `max_bytes` of the changes from `revision` on.
+
+        The changes of one revision are never split. The other arguments are those of `events`.
+        """
         with self._view() as (view, state):
             return _reads.events_page(view, state, revision, key, end, max_bytes)
 

@@ -14,7 +14,9 @@ from dengine_sm._base.codec import decode, encode
 _FOUR_ITEMS = 0x84
 _PUT_OR_SESSION = (b"\x84\x01", b"\x84\x05")
 _NULL = 0xF6
-"""The last byte of every command that `upgrade` changes."""
+"""CBOR's encoding of null. A put of the old command set `kv/1` ends with this byte, so a command
+with another last byte needs no conversion.
+"""
 _FIRST, _LAST = itemgetter(0), itemgetter(-1)
 
 

@@ -87,7 +87,10 @@ def select(rows: Rows, state: State, request: Range, max_bytes: int = NEVER) -> 
 def _in_order(
     rows: Rows, found: Iterable[tuple[bytes, bytes]], request: Range, most: int
 ) -> Iterable[tuple[bytes, bytes]]:
-    """Filter and sort the found rows as a request asks; rows after the first `most` may be cut."""
+    """Filter and sort the rows `found` as a `Range` request asks.
+
+    The caller needs only the first `most` rows of the result, so later rows may be left out.
+    """
     mod = request.min_mod_revision, request.max_mod_revision or NEVER
     create = request.min_create_revision, request.max_create_revision or NEVER
 

@@ -86,7 +86,7 @@ def stored_key(key: bytes) -> bytes:
 
 
 def user_key(stored: bytes) -> bytes:
-    """Return the user's key of a stored one."""
+    """Convert a key as the engine stores it back to the key that the client has given."""
     return stored if stored >= PLAIN else stored[1:]
 
 
@@ -114,10 +114,11 @@ def key_value(stored: bytes, row: bytes) -> KeyValue:
 
 
 def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] | None:
-    """Return the new header of each row after a put at its revision; None if a key has a lease.
+    """Compute the `HEADER` that each key gets from a put; None if any of the keys has a lease.
 
-    Each header field is computed for all rows at once, in half the time of a loop over the rows. An
-    absent key has an empty row.
+    `rows` has the present row of each key, which is empty for an absent key. `revisions` has the
+    revision of each put. Each header field is computed for all rows at once, in half the time of a
+    loop over the rows.
     """
     layout = f"{HEADER_BYTES}s" * len(rows)
     fields = array("Q", struct.pack(layout, *rows))  # only to cut and join the columns
@@ -150,14 +151,21 @@ class State:
     compacted: int = -1
     """The oldest revision that can be read."""
     middle: int = -1
-    """The next value of `compacted`, when the history has become too long."""
+    """The revision that divides the history into an older and a newer part. When the newer part
+    exceeds half of `history_bytes`, the history before this revision is dropped.
+    """
     recent_bytes: int = 0
-    """The size of the history since the revision `middle`."""
+    """The bytes of history that were recorded after the revision `middle`. When they exceed half of
+    `history_bytes`, the history before `middle` is dropped.
+    """
     keys: int = 0
     leases: int = 0
     """The number of leases, including the private leases of sessions and of keys with a TTL."""
     private_leases: int = 0
-    """The number of private leases that were ever created; it gives the next one its id."""
+    """How many private leases were ever created; the next one gets its id from this count. A
+    private lease is one that the machine creates itself, for a session or for a key with a time to
+    live.
+    """
     sessions: int = 0
     limits: Limits = attrs.field(factory=Limits)
 
@@ -197,7 +205,11 @@ _limits_of = attrgetter(*(field.name for field in attrs.fields(Limits)))
 
 
 class Unexpired:
-    """Wraps rows, and hides each key whose lease is due; one of the next entries deletes it."""
+    """Reads the stored rows, but hides the keys whose lease has expired.
+
+    Such keys stay stored until a later log entry deletes them, and reads must not see them
+    meanwhile.
+    """
 
     def __init__(self, rows: Rows, elapsed_ms: int) -> None:
         self._rows = rows
@@ -245,12 +257,13 @@ def check_revision(revision: int, state: State) -> None:
 def read_range(
     rows: Rows, state: State, request: Range, max_bytes: int = NEVER
 ) -> tuple[RangeAnswer, int, int]:
-    """Answer a `Range` of a logged transaction, with etcd's rules for cutting and sorting.
+    """Answer a `Range` inside a committed transaction, with etcd's rules for limits and sorting.
 
     Returns:
-        The answer; the bytes that are left of `max_bytes` after the examined keys and values; and
-        the number of keys and later changes that were examined. If fewer than 0 bytes are left, the
-        answer has no entries, and has `more` set.
+        Three values. The first is the answer. The second is `max_bytes` minus the size of the keys
+        and values that were read; if it is negative, the answer has no entries, and has `more` set.
+        The third measures the work: the number of keys examined, plus the number of changes that
+        had to be undone to read an earlier revision.
     """
     check_revision(request.revision, state)
     later = 0
@@ -355,7 +368,11 @@ class HistoryRow:
         return self._bytes >= HISTORY_ROW_BYTES or len(self._keys) >= _HISTORY_ROW_RECORDS
 
     def add_many(self, revisions: list[int], keys: list[bytes], rows: list[bytes | None]) -> bool:
-        """Add small records that each have their own revision, and tell whether the row is full."""
+        """Add one history record for each key; return True if it is time to call `take_row`.
+
+        Each record must be the only change of its revision. Only the number of records counts
+        towards a full row here, so the caller has to make sure that they are small.
+        """
         self.revisions += revisions
         self._keys += keys
         self._before += rows
@@ -457,7 +474,10 @@ def read_events(rows: Rows, state: State, revision: int, key: bytes, end: bytes)
 
 
 def kept_records(rows: Rows, state: State, revision: int) -> Iterator[Record]:
-    """Return the records at a revision and later; see `read_events`."""
+    """Return the history's records from a revision on; the revision 0 means all that are kept.
+
+    Raise `Refused` if that revision has been compacted.
+    """
     if revision and revision < state.compacted:
         raise Refused(COMPACTED)
     return records_since(rows, max(revision, state.compacted))
@@ -477,9 +497,10 @@ def latest_events(rows: Rows, records: list[Record]) -> list[Event]:
 
 
 def events_of(records: list[Record], later: dict[bytes, bytes | None]) -> list[Event]:
-    """Return history records as events.
+    """Convert history records to events, which have each key's row before and after the change.
 
-    `later` has the row of each key after the last of these records. This function overwrites it.
+    A record has only the row from before its change. So the caller passes `later`, which maps each
+    key to its row after the last of the records. This function modifies `later`.
     """
     events = []
     for changed_at, stored, before in reversed(records):
