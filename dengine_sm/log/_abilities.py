@@ -20,7 +20,9 @@ T = TypeVar("T")
 ClusterLog: TypeAlias = "SharedLog"
 """A `SharedLog`, or a wrapper that forwards all members to a `SharedLog`."""
 LOGS_BY_STORE = WeakValueDictionary[int, Any]()
-"""Each `SharedLog` by the `id` of its store, so that it can be found behind a wrapper."""
+"""Maps `id(store)` to the `SharedLog` that uses this store. If a plugin wraps a `SharedLog` and
+exposes its `store`, the node can look up the wrapped log here.
+"""
 
 
 class SupportsLocalFiles(Protocol):
@@ -66,13 +68,20 @@ class LogAbilities:
         self.decide(is_open=False)
 
     def decide(self, *, is_open: bool) -> None:
-        """Set the attributes from the log's members; this reads properties, but calls no method."""
+        """Find out which optional protocols the log offers, and set this object's attributes.
+
+        This reads the log's properties, but calls none of its methods.
+        """
         log = self.log
         is_shared = attribute(log, "is_shared")
         self.shared = shared = cast("contract.SharedCommitLog", log) if is_shared else None
-        """The log if other nodes append to it too; a third party may have written such a log."""
+        """The log itself if several nodes share it, and otherwise None. It may be a plugin's own
+        class, which has only the members of `SharedCommitLog`.
+        """
         self.cluster = _as_cluster(shared)
-        """The log if it has all members of `SharedLog`, and not only those of the contract."""
+        """The log itself if it is this package's `SharedLog` or a wrapper of one, and otherwise
+        None. `SharedLog` has many members beyond the public protocol `SharedCommitLog`.
+        """
         # The class is asked, because a wrapper that forwards attributes may change the commands.
         self.carries_envelopes = bool(attribute(type(log), "carries_envelopes"))
 
@@ -88,7 +97,7 @@ class LogAbilities:
 
     @property
     def outage(self) -> str:
-        """Why a shared log is out of reach; empty if its `outage` is empty, unset or None."""
+        """Why the shared log is out of reach; empty if the log reports no outage, or is local."""
         return getattr(self.shared, "outage", None) or ""
 
     @property
@@ -112,7 +121,11 @@ class LogAbilities:
 
 
 def _as_cluster(log: Any) -> ClusterLog | None:
-    """Return a log with all members of `SharedLog`, or None if it offers only the contract."""
+    """Return `log` for use as a `SharedLog`; None if it neither is one nor wraps one.
+
+    A wrapper that lacks the newer members of `SharedLog` is returned inside a `_Completed`, which
+    supplies them.
+    """
     if attribute(log, "answer_exchange"):  # whatever forwards the newest member forwards them all
         return cast("ClusterLog", log)
     if not (attribute(log, "has_log_store") or attribute(log, "count_retained")):
@@ -125,7 +138,12 @@ def _as_cluster(log: Any) -> ClusterLog | None:
 
 
 class _Completed:
-    """Completes a wrapper that forwards only the members that an earlier release had."""
+    """Adds the missing members to a plugin's wrapper of a `SharedLog`.
+
+    A wrapper that was written for an earlier release does not forward the members that `SharedLog`
+    has gained since. This object reads each member from the wrapper if that has it, and otherwise
+    from the wrapped log.
+    """
 
     def __init__(self, wrapper: object, inner: object) -> None:
         vars(self).update(wrapper=wrapper, inner=inner)

@@ -62,14 +62,15 @@ def checksums_of(results: Iterable[ApplyResult]) -> list[int]:
 
 
 class AnswerComparison:
-    """Keeps the checksums of this node's latest answers, and compares those of other hosts.
+    """Checks that other hosts have answered commands as this node has, by comparing checksums.
 
-    It does not use the checksums that `AnswerNotes` keeps in the data directory. That file has the
-    first answer that any run has given, and would raise an alarm about a state that a repair has
-    replaced.
+    The checksums of this node's latest answers are kept in memory. The similar checksums that
+    `AnswerNotes` stores in the data directory are not used, because they record the first answer
+    ever given to each command. After a wrong state was repaired, they would cause a false alarm.
 
     Args:
-        has_values: False for a machine with `SupportsAnswerLimit`.
+        has_values: whether the checksums cover the values of the answers. It is False for a machine
+            with `SupportsAnswerLimit`, which may omit values.
         on_compared: is called with a host's checksum, and whether this node's answers agree.
     """
 
@@ -126,7 +127,11 @@ class AnswerComparison:
         return [word for (word,) in _WORD.iter_unpack(self._slice(first, last))]
 
     def next_command(self, after: int) -> int:
-        """Return the first kept log index after `after` that has a command; else `last + 1`."""
+        """Return the log index of the first entry after `after` that holds a command.
+
+        Only the entries whose checksums are still in memory are searched. If none of them holds a
+        command, the result is `last + 1`.
+        """
         index, words = max(after + 1, self._first), self._words
         while index <= self.last:
             if _WORD.unpack_from(words, (index - self._first) * _WORD.size) != (NO_COMMAND,):

@@ -26,8 +26,11 @@ from dengine_sm.log.store import Place, StoreFullError
 _TELL_S = 1.0
 _POLL_S = 0.25
 _STALE_S = 2.5
-"""A host that has been frozen or cut off for longer than this reads the log to its end before it
-appends checksums. It did not count as live, so a purge has not waited for it.
+"""After being frozen or cut off for longer than this, a host catches up with the log before it
+appends checksums of its answers.
+
+A purge may have erased those commands meanwhile, without waiting for the absent host. A checksum
+that is appended afterwards could reveal an erased secret.
 """
 _ALARM = (
     "%s, so their states may differ. Either a rule has changed without a new snapshot_format, or "
@@ -62,14 +65,19 @@ class AnswerExchange:
         """
         self._comparison: AnswerComparison | None = None
         self._told_to = 0
-        """The log index up to which the log has checksums that match this host's answers, whichever
-        host has appended them.
+        """The log index up to which this host need not append checksums of its answers. Up to
+        there, the log already has equal checksums from this host or another, or a purge has erased
+        the entries.
         """
         self._in_touch_s: float | None = None
-        """When `_tell` has last succeeded; None for a node that only compares, such as a client."""
+        """The monotonic time of the last successful round of appending this node's checksums to the
+        log. It is None for a node that appends no checksums and only compares them, such as a
+        client.
+        """
         self.has_heard_erased = False
-        """Whether a host has appended a checksum of erased entries since `erase`, as a host that
-        lags may do.
+        """Whether a host has appended a checksum of its answers to erased commands, since this node
+        began its latest purge with `erase`. A host that lags may do so, and such a checksum could
+        reveal an erased secret.
         """
 
     def compare(self, *, has_values: bool) -> AnswerComparison:
@@ -144,16 +152,20 @@ class AnswerExchange:
         await self._follower.tell(pack_erased(self._client.metadata.node, index))
 
     async def tell_raised(self, index: int) -> None:
-        """Tell the other nodes that the machine has raised at an entry, so that none waits."""
+        """Record in the log that this node's machine has raised an exception at a log index.
+
+        Other nodes that fail at the same entry then stop waiting for this node to answer it.
+        """
         if self._follower.decoder.raised_at.get(node := self._client.metadata.node) != index:
             await self._appender.offer(pack_raised(node, index))
 
     async def is_answered(self, index: int) -> bool:
-        """Tell whether a host has got past the entry at which this node has stopped applying.
+        """Tell whether any host has answered the command at `index`, where this node has failed.
 
-        This waits until every other live node has raised at that entry too, or has stopped. A host
-        that lags, falls silent or runs 0.7.0 may still acknowledge the command, and the wait may
-        not end; so the caller has to limit the time.
+        The result is False only once every other live node has failed at that entry too, or has
+        stopped. Until then this method waits, because a host that lags, falls silent or runs 0.7.0
+        may still acknowledge the command. The wait may never end, so the caller has to limit the
+        time.
         """
         client, decoder = self._client, self._follower.decoder
         seen: set[str] = set()

@@ -80,7 +80,11 @@ class Appender:
         return position
 
     def fail_undelivered(self, now_s: float) -> None:
-        """Give up the batches that were stored, and have not come back within the timeout."""
+        """Fail each batch that the store has accepted, but this node has not read back in time.
+
+        A node applies its own commands only when it reads them from the log. The callers of such a
+        batch get `ProposalOutcomeUnknown`.
+        """
         while self._stored and self._stored[0][0] + self._client.timeout_s < now_s:
             if batch := self.sent.pop(self._stored.popleft()[1], None):
                 text = "the command is committed and will be applied, but no server delivers it"

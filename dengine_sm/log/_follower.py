@@ -35,7 +35,10 @@ class Follower:
         """The snapshots at which reading can begin, the newest first."""
         self.fetched: SnapshotMetadata | None = None
         self.reproducible_format: str | None = None
-        """The custom format in which this node's equal states give identical snapshots."""
+        """The snapshot format of this node's custom machine, if the machine declares that equal
+        states give byte-identical snapshots; otherwise None. Only then can nodes compare the
+        checksums of their snapshots.
+        """
         self.on_answers: Callable[[Told], None] = lambda told: None
         """Is called with each checksum of answers that a host has appended; every new decoder gets
         this callback.
@@ -130,7 +133,11 @@ class Follower:
         return [*starts, Position()] if self._reaches_beginning or not starts else starts
 
     async def reach_beginning(self) -> bool:
-        """Let the next `follow` begin at entry 1, unless the log was seeded or has been purged."""
+        """Allow the next `follow` to begin at entry 1, and tell whether that is possible.
+
+        It is impossible if the first records were purged, or if the log was created from a snapshot
+        of another log.
+        """
         client, term = self._client, self._client.identity.created_s
         if all(one.origin.term == term and one.position.sequence for one in self.published):
             with suppress(PurgedError):

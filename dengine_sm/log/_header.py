@@ -49,17 +49,25 @@ class MachineDescription:
         return name == self.name or name in map(name_in, self.formats)
 
     def is_too_old_for(self, format: str) -> bool:
-        """Tell whether `format` is a later release's version of this built-in machine's format."""
+        """Tell whether a later release has written the snapshot format `format`, so it is too new.
+
+        This concerns only this package's own formats, such as that of the key-value store. For a
+        custom machine's format, the result is False.
+        """
         return bool(newest_built_in(format)) and is_older(self.formats[0], format)
 
 
 class Found(NamedTuple):
-    """What `find_header` has learned about whose log this is, from the records after a snapshot."""
+    """The result of `find_header`, which searches a shared log for its header.
+
+    The header is the record that says which application's data the log holds.
+    """
 
     header: Header | None
     first_format: str
-    """The snapshot format of the first node that has opened the log by a URL. Release 0.4.0 records
-    that format, but no header.
+    """The snapshot format in the first `format` record that was read; empty without one. Release
+    0.4.0 writes such a record and no header, so this format tells which application a log of that
+    release belongs to.
     """
     is_empty: bool
     """Whether there is neither a snapshot nor a record of a node."""
@@ -73,7 +81,11 @@ def name_in(format: str) -> str:
 
 
 def place_of(store: LogStore) -> str:
-    """Return a store's `place`, a setting such as `search_path=staging`; empty without one."""
+    """Return the setting by which a store's user may mean separate data; empty without one.
+
+    An example is `search_path=staging` in a PostgreSQL URL. The log's header records this setting,
+    to notice processes that share one log by mistake.
+    """
     placed = offered(store, SupportsPlace)
     return placed.place if placed else ""
 
@@ -103,7 +115,10 @@ def header_for(found: Found, machine: MachineDescription, store: LogStore, forma
 
 
 def refuse_empty(found: Found, store: LogStore) -> None:
-    """Refuse a log that exists only because a seed or a first start is about to fill it."""
+    """Raise `CommitLogError` if the shared log exists, but has no data yet.
+
+    For example, `dengine-sm cluster seed` may have created the log, and not yet filled it.
+    """
     if found.is_empty:
         raise CommitLogError(
             f"{store.name} has no data yet, and beginning it is forbidden here; check the URL, "
@@ -144,10 +159,12 @@ def check_name(header: Header, machine: MachineDescription, store: LogStore, for
 
 
 def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> None:
-    """Refuse a process that names another place than the log was created for.
+    """Refuse to open a log with a setting that suggests that the user expects other data.
 
-    A place is a store's setting such as `search_path=staging`. If only the process or only the
-    header names a place, the other may mean the same place by default, so this only warns.
+    For example, the log was created with `search_path=staging`, and this process has
+    `search_path=production`, which selects the same log. Such a setting is called the place. If
+    only the process or only the header has one, both may mean the same, so this only warns unless
+    `is_strict` is set.
 
     Raises:
         ConfigError: the places differ.

@@ -87,7 +87,11 @@ class HeaderKeeper:
         )
 
     async def _is_unused(self, own: Header) -> bool:
-        """Tell whether the store has no records but barriers and an interrupted seed's header."""
+        """Tell whether the shared log is still new, so that `seed` may fill it with a snapshot.
+
+        Two kinds of record do not count as use: those that the store writes for read barriers, and
+        the header `own`, which an interrupted attempt to seed may have left.
+        """
         store, call = self._client.store, self._client.call
         tail, place = await call("find its end", partial(store.tail, Place())), Place()
         with suppress(PurgedError):

@@ -37,7 +37,10 @@ def unknown_format(what: str, observed: object, expected: str) -> CommitLogError
 
 
 def readable(node: str) -> str:
-    """Return a node's name without its cache directory's name, which release 0.4.0 included."""
+    """Shorten a node's name for display, by removing the `cache-<hash>-` part, if it has one.
+
+    That part is the name of the node's cache directory, which release 0.4.0 put into node names.
+    """
     return re.sub(r"/cache-[0-9a-f]{20}-(visitor-)?", lambda m: "/script-" if m[1] else "/", node)
 
 

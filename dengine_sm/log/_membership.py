@@ -22,15 +22,19 @@ from dengine_sm.log.store import Member
 
 _BEAT_S = 1.0
 _ROLL_CALL_S = 4.0
-"""How long a roll call waits for answers. This is longer than a dead node still counts as a member
-of the log.
+"""How long a roll call waits for answers. A node that has died stays in the log's list of members
+for a few seconds. This time is longer, so that a dead node does not make the roll call fail.
 """
 
 logger = logging.getLogger("dengine_sm.log")
 
 
 class Membership:
-    """Announces this node every second, and appends the answers that other nodes wait for."""
+    """Tells the other nodes of a shared log that this node is alive, once a second.
+
+    This heartbeat also appends the records that other nodes wait for: replies to a roll call,
+    notices that this node skips a snapshot, and this node's duty record.
+    """
 
     def __init__(
         self, client: StoreClient, appender: Appender, follower: Follower, keeper: HeaderKeeper
@@ -44,8 +48,8 @@ class Membership:
         self._difference = ""
         self._calling: asyncio.Task[None] | None = None
         self._asked_at = 0
-        """The position of the question with which `call_roll` began its latest roll call; 0 before
-        the first.
+        """The position in the log of the record with which `call_roll` began its latest roll call;
+        0 before the first roll call. A node's reply counts only if it comes after that record.
         """
 
     async def join(self) -> asyncio.Task[None]:
@@ -72,7 +76,10 @@ class Membership:
         await self._store_duty(duty, self._follower.tell)
 
     def show_difference(self, difference: str) -> None:
-        """Add a difference of answers to this host's duty record, for `dengine-sm status`."""
+        """Publish the finding that two hosts have answered a command differently.
+
+        The text `difference` goes into this host's duty record, where `dengine-sm status` reads it.
+        """
         self._difference, self._duty_at = difference, 0
         self.repeat_duty()
 
@@ -85,7 +92,8 @@ class Membership:
     def repeat_duty(self) -> None:
         """Wake the heartbeat, so that it repeats this host's duty record after a snapshot mark.
 
-        A script that starts from that snapshot reads no earlier record, and may soon stop again.
+        A node that starts from the snapshot at that snapshot mark reads no earlier record, so it
+        needs the repetition. A short script may stop before the next regular heartbeat.
         """
         if self._duty is not None:
             self._announce_now.set()
@@ -134,9 +142,10 @@ class Membership:
         return bool(answered := self._follower.decoder.roll_call) and node not in answered
 
     def _awaited_in_vain(self, node: str) -> list[int]:
-        """Return the indexes of the snapshot marks that this node has to report as skipped.
+        """Return the log indexes of the snapshot marks at which others wait for this node in vain.
 
-        At these snapshot marks, another node may be waiting for this node's checksum or snapshot.
+        This node takes no snapshot at these snapshot marks, but another node may be waiting for its
+        snapshot or checksum. The heartbeat reports them as skipped, which ends that wait.
         """
         return [
             index
@@ -151,16 +160,16 @@ class Membership:
         return await self._follower.tell(question, outlasts_apply=False)
 
     async def _repeat_after_mark(self, asked_at: int) -> int:
-        """Repeat a roll call's question if a snapshot mark has followed it; return its position.
+        """Repeat a roll call if a snapshot mark has followed it; return its latest position.
 
-        A node that begins at that snapshot reads no earlier record, and would never answer. Yet it
-        may be awaited, because it has the name of the node that it has replaced in its directory.
+        A node that starts from that snapshot reads no earlier record, so it would never reply. The
+        roll call may still be waiting for that node, because a restarted node keeps its name.
         """
         is_hidden = asked_at <= self._follower.decoder.newest_mark_at
         return await self._ask_all() if is_hidden else asked_at
 
     def _heard_since(self, asked_at: int) -> set[str]:
-        """Return the nodes that have written to any roll call at or after a position."""
+        """Return the nodes that have begun or answered a roll call at or after a log position."""
         return {node for node, at in self._follower.decoder.heard_at.items() if at >= asked_at}
 
     async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
@@ -181,9 +190,11 @@ class Membership:
         return True
 
     async def call_roll(self) -> None:
-        """Raise `CommitLogError` unless all live nodes answer that they read envelopes.
+        """Check by a roll call that every live node runs a release that understands envelopes.
 
-        Callers share one roll call. It goes on if they are cancelled, and its answers stay valid.
+        Older releases do not reply, and `CommitLogError` is raised if a live node stays silent.
+        Concurrent callers share one roll call, which goes on even if they are cancelled. A node
+        that has replied once need not reply again.
         """
         if self._calling is None or self._calling.done():
             self._calling = asyncio.create_task(self._call_roll())

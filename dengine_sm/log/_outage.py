@@ -14,8 +14,8 @@ _ABSENT_S = 4.0
 paused, may have missed an outage.
 """
 _NOTE = "outage.tmp"
-"""The name of the file that tells other processes why the log is out of reach. With this suffix,
-the file does not count as data.
+"""The name of the file that tells other processes why the log is out of reach. It ends with `.tmp`,
+so that a data directory with only this file still counts as empty.
 """
 
 logger = logging.getLogger("dengine_sm.log")
@@ -55,7 +55,10 @@ class Outage:
             self.reason = cause
 
     def succeeded(self, activity: str) -> None:
-        """Note that an activity has succeeded; the outage ends once no activity fails any more."""
+        """Note that one kind of call to the store, such as "read" or "announce", has succeeded.
+
+        The outage ends when every kind of call that had failed has succeeded again.
+        """
         is_back, self._answered_s = self._is_out_of_touch(), time.monotonic()
         if is_back:
             self.failed_s = self._answered_s

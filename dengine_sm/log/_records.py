@@ -83,8 +83,9 @@ _MARK_BYTES = 8
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
 _CLOCKS_DIFFER_MS = 100
-"""How far the elapsed times of two nodes may differ before the difference counts as time that one
-of them has missed.
+"""The disagreement between two nodes' elapsed times that is tolerated as normal. A record's elapsed
+time may be this much further ahead before `RecordDecoder._limit` treats it as a jump and cuts it
+back.
 """
 _STORED_BYTES = 100
 """About how many bytes the servers store with each record, beside its data."""
@@ -106,8 +107,11 @@ class Position:
     time_ms: int = 0
     elapsed_ms: int = 0
     lead_ms: int = 0
-    """The servers' wall-clock time at this record, minus the highest elapsed time that the record
-    could have. `RecordDecoder._limit` bounds the next record's elapsed time by it.
+    """The offset between the wall clock of the log's servers and the log's elapsed time, at this
+    record.
+
+    The servers' time at the next record, minus this offset, is the highest elapsed time that the
+    next record may have. So the elapsed time cannot jump when another node writes.
     """
 
     def at(self, sequence: int) -> Position:
@@ -116,7 +120,10 @@ class Position:
 
 
 class Retention(NamedTuple):
-    """A retention that a service has stored in the log; a later one compares as greater."""
+    """The limits on how much history a shared log keeps, as a service has stored them in it.
+
+    The first field is the time at which the limits were set, so `max` picks the newest limits.
+    """
 
     set_ns: int = 0
     max_age_s: float = 0.0
@@ -128,7 +135,8 @@ class Activity(StrEnum):
 
     SERVES = auto()
     SAVES = auto()
-    """The host takes a snapshot, or waits for its turn after the hosts that have said so earlier.
+    """The host is taking a snapshot, or is waiting to take one. Hosts take turns, in the order in
+    which they have announced this activity.
     """
     STOPS = auto()
 
@@ -199,10 +207,10 @@ def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
 
 
 def pack_mark(read: int, *, is_optional: bool = False) -> bytes:
-    """Return the record of a snapshot mark; `read` is the position that its node has read.
+    """Encode a snapshot mark; `read` is the position up to which its writer has read the log.
 
-    Other nodes may skip an optional snapshot mark. Release 0.5.0 reads the same number from it as
-    from any other, and takes a snapshot there.
+    At an optional snapshot mark, other nodes need not take a snapshot. It is encoded with a leading
+    zero byte. Release 0.5.0 does not notice that byte, and takes a snapshot as usual.
     """
     return read.to_bytes(_MARK_BYTES + is_optional, "big")
 
@@ -210,9 +218,9 @@ def pack_mark(read: int, *, is_optional: bool = False) -> bytes:
 def pack_state(node: str, index: int, checksum: bytes) -> bytes:
     """Return the `state` record that says that a node has a snapshot, with its checksum if any.
 
-    A checksum that includes a format is stored under a negative index. Release 0.2.0 has no
-    snapshot mark at such an index, and ignores the record; it would otherwise take the checksum for
-    a sign that its own state has diverged.
+    If the name of the snapshot's format follows the checksum, the log index is stored as the
+    negative number `~index`. This makes release 0.2.0 ignore the record. That release would
+    otherwise compare the longer checksum with its own, and conclude that its state has diverged.
     """
     return encode([node, ~index if len(checksum) > CHECKSUM_BYTES else index, checksum])
 
@@ -238,7 +246,10 @@ def _state_in(record: Record) -> Any:
 
 
 def retention_in(record: Record) -> Retention:
-    """Return the retention that a record sets; the oldest possible one for any other record."""
+    """Return the limits on history that a `retention` record sets.
+
+    For any other record, return an empty `Retention`, which compares as older than any real one.
+    """
     match _state_in(record):
         case [_, "retention", [*fields]]:
             return Retention(*fields)
@@ -246,22 +257,33 @@ def retention_in(record: Record) -> Retention:
 
 
 def pack_format(node: str, format: str) -> bytes:
-    """Return a `state` record that names the state machine, for tools."""
+    """Encode the record that tells tools the machine's snapshot format, before any snapshot."""
     return encode([node, "format", format])
 
 
 def pack_version(node: str, format: str) -> bytes:
-    """Return a `state` record that names the log's first version; 0.4.0 ignores it."""
+    """Encode the record that names the `snapshot_format` of the log's first commands.
+
+    It is written for a custom machine. Release 0.4.0 ignores it.
+    """
     return encode([node, "version", format])
 
 
 def pack_handover(node: str, index: int, *, is_offer: bool) -> bytes:
-    """Return a `state` record of a node that awaits or offers the state before a version entry."""
+    """Encode the record by which an upgraded node says that it waits for a snapshot at `index`.
+
+    The node needs the last state of the machine's previous version. With `is_offer`, it also offers
+    to continue from its own state if no node of that version publishes a snapshot.
+    """
     return encode([node, "offers" if is_offer else "awaits", index])
 
 
 def pack_extra(node: str) -> bytes:
-    """Return a `state` record saying that the next snapshot mark is no reason to purge history."""
+    """Encode the record that announces the next snapshot mark as an extra one.
+
+    An extra snapshot is taken outside the schedule, as for a stop or an upgrade. It should not push
+    older snapshots out, so the nodes keep more of those than usual, within limits.
+    """
     return encode([node, "extra", None])
 
 
@@ -286,7 +308,7 @@ def pack_erased(node: str, index: int) -> bytes:
 
 
 def format_in(record: Record) -> str:
-    """Return the format that a record names; nothing for any other record."""
+    """Return the snapshot format that a `format` record names; empty for any other record."""
     match _state_in(record):
         case [_, "format", str(format)]:
             return format
@@ -338,22 +360,27 @@ class SnapshotMarkState:
     is_skipped: bool = False
     """Whether this node takes no snapshot at the snapshot mark."""
     is_declined: bool = False
-    """Whether this node has taken no snapshot at the snapshot mark, and is writing no other
-    snapshot either. A node of a new version that waits for a snapshot may then ask again.
+    """Whether this node has turned down the snapshot at this snapshot mark, and is not busy with
+    another snapshot. The heartbeat reports this to an upgraded node that waits for the snapshot, so
+    that the upgraded node can ask again.
     """
     skipped_by: set[str] = attrs.field(factory=set)
     """The nodes that have said that they skip the snapshot mark; the uploader does not wait for
     their checksums.
     """
     precedes_version: bool = False
-    """Whether a version entry follows, so that new nodes wait for the snapshot of old ones."""
+    """Whether the next entry changes the custom machine's version. Nodes with the new code then
+    wait for a node with the old code to publish its snapshot at this snapshot mark.
+    """
     awaited_by: set[str] = attrs.field(factory=set)
-    """The nodes of a new version that wait for a snapshot here. They have reached the version entry
-    after this snapshot mark, or have asked for the snapshot before appending that entry.
+    """The names of the upgraded nodes that wait for a node with the old code to publish a snapshot
+    at this snapshot mark. Each has either reached the entry that changes the machine's version, or
+    has asked for the snapshot before it appends that entry.
     """
     offered_by: list[str] = attrs.field(factory=list)
-    """The nodes of a new version that offer to continue from their own state if no old node
-    publishes a snapshot, in the log's order.
+    """The names of the upgraded nodes that have offered their own state, in the order of their
+    offers. If no node with the old code publishes a snapshot at this snapshot mark, the first of
+    them that is alive continues from its state.
     """
 
 
@@ -388,18 +415,23 @@ class RecordDecoder:
         self.marks = {start.index: SnapshotMarkState(start)}
         """The newest snapshot marks, each by the log index of the last entry before it."""
         self.heard_at: dict[str, int] = {}
-        """The position of each node's latest question or answer in a roll call."""
+        """For each node's name, the position of the latest record with which that node has begun or
+        answered a roll call.
+        """
         self.roll_call: set[str] = set()
-        """The nodes that have said that they read envelopes, since the latest question."""
+        """The names of the nodes that have taken part in the latest roll call: the node that began
+        it, and those that have replied so far.
+        """
         self.retention = Retention()
         """The newest retention that was read from the log."""
         self.is_mark_extra = self._is_next_extra = False
-        """Whether the newest snapshot mark is for a stop, a change of version or a slow replay, and
-        so is no reason to purge history.
+        """Whether the newest snapshot mark is outside the regular schedule: for a node's stop, for
+        an upgrade, or to avoid a slow replay. After such a snapshot, the nodes keep more of the
+        older snapshots than usual, within limits.
         """
         self.first_version: str | None = None
-        """The version of the log's first entries, from the first `version` record; None without
-        one.
+        """The `snapshot_format` of the custom machine that has written the log's first commands. It
+        comes from the first `version` record, and is None until such a record is read.
         """
         self.changes: dict[int, Change] = {}
         """The version entries, by the index of the entry before each."""
@@ -417,8 +449,8 @@ class RecordDecoder:
         self.on_answers: Callable[[Told], None] = lambda told: None
         """Is called with each checksum of answers that a host has appended to the log."""
         self.answered_to = self.erased_to = 0
-        """The highest log index that any host has answered (`answers/1` records), and the highest
-        that a purge has erased (`erased` records).
+        """`answered_to` is the highest log index for which any host has appended a checksum of its
+        answers. `erased_to` is the highest log index up to which a purge has erased the commands.
         """
         self.raised_at: dict[str, int] = {}
         """For each node, the log index at which its machine has last raised (`raised` records)."""
@@ -480,12 +512,15 @@ class RecordDecoder:
         return Committed(EntryBlock(first_index, self._term, [times] * len(new), new), batch)
 
     def _limit(self, stamped_ms: int, stored_ms: int) -> tuple[int, int]:
-        """Return a record's elapsed time, limited so that it cannot jump, and its `lead_ms`.
+        """Return the elapsed time that counts for a record, and the record's `Position.lead_ms`.
 
-        The clock of a node that has started alone lags behind the other nodes' clocks. If one of
-        those nodes wrote next, the time would jump, and leases would end early. So no more time
-        passes between two records than the servers' clock shows. No more passes than the nodes'
-        clocks show either, because someone may set the servers' clock forward.
+        `stamped_ms` is the elapsed time by the writing node's clock. `stored_ms` is the wall-clock
+        time at which the log's servers have stored the record.
+
+        The nodes' clocks can disagree: that of a node that has started alone lags behind. If
+        another node wrote next, the elapsed time would jump, and leases would end early. So the
+        time between two records is limited to what the servers' clock shows. It is also limited to
+        what the nodes' clocks show, because someone may set the servers' clock forward.
         """
         last_ms = self.position.elapsed_ms
         stamped_ms = max(stamped_ms, last_ms)
@@ -494,9 +529,10 @@ class RecordDecoder:
         return min(stamped_ms, latest_ms), stored_ms - latest_ms
 
     def _counts(self, mark: Record) -> bool:
-        """Tell whether a snapshot mark counts: its writer must have read the previous one.
+        """Tell whether a snapshot mark is valid, or is a duplicate that all nodes ignore.
 
-        Nodes ask for a snapshot at about the same time, and only the first request should count.
+        Several nodes may append a snapshot mark at about the same time, and only the first should
+        cause a snapshot. So a snapshot mark is valid only if its writer had read the previous one.
         """
         read = int.from_bytes(mark.data, "big")
         return not mark.data or read >= self.newest_mark_at
@@ -615,7 +651,11 @@ def _refuse_newer(record: Record) -> None:
 
 
 def _add(items: list[Committed | SnapshotMark], new: Committed) -> None:
-    """Add entries to `items`, and join other nodes' entries, since large chunks apply faster."""
+    """Append newly decoded entries to `items`, merging them into the last item if possible.
+
+    Larger chunks are applied faster. Entries that this node has proposed are never merged, because
+    their batch needs its own results.
+    """
     if items and new.batch is None and isinstance(last := items[-1], Committed):
         block = last.entries
         if last.batch is None and len(block) + len(new.entries) <= MAX_BATCH_COMMANDS:

@@ -52,9 +52,10 @@ def divergence_in(checksums: Mapping[LogId, Mapping[str, bytes]]) -> str:
 def require_agreement(
     node: str, checksum: bytes, told: Mapping[str, bytes], log_id: LogId, *, is_last: bool
 ) -> None:
-    """Raise `StateDivergenceError` if more nodes share another checksum than this node's.
+    """Raise `StateDivergenceError` if this node's snapshot checksum is outvoted.
 
-    With `is_last`, no more checksums will come, and a tie raises too.
+    `told` has the checksum of each node. This node is outvoted if some other checksum occurs more
+    often than its own. With `is_last`, no more checksums will come, and a tie raises too.
     """
     counts = Counter(comparable(checksum, told))
     own = counts.pop(checksum, 0)

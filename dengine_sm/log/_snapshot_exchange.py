@@ -29,8 +29,9 @@ from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
 
 _DUTIES_S = 3.0
-"""Within this time after a snapshot mark, each host has repeated its duty record. A host of release
-0.5.0 writes none.
+"""How long a node that has asked for a snapshot waits for the other hosts' duty records, which they
+repeat after each snapshot mark. After this time, it stops waiting for nodes that have written
+neither a duty record nor a checksum, such as clients and hosts of release 0.5.0.
 """
 _SILENCE_S = 10.0
 """How long a host without a heartbeat is still waited for. A `save` that holds the GIL stops the
@@ -97,7 +98,11 @@ class SnapshotExchange:
             await client.with_room(partial(client.manifest.commit, uploaded), is_upload=True)
 
     async def age_s(self) -> float:
-        """Return the elapsed time since the newest snapshot, even if its upload has not ended."""
+        """Return the age in seconds of the newest snapshot that any node has taken.
+
+        The age is measured in the log's elapsed time. A snapshot that is still being uploaded
+        counts too.
+        """
         positions = [one.position for one in await self._client.manifest.published()]
         positions += [one.position for one in self._follower.decoder.marks.values() if one.told]
         newest_ms = max((one.elapsed_ms for one in positions), default=-math.inf)
@@ -120,11 +125,15 @@ class SnapshotExchange:
             return newest.metadata
 
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
-        """Wait for the snapshot before a version entry, or until this node has to take it.
+        """During an upgrade, wait for a snapshot of the old version's last state, at `index`.
 
-        If no old node publishes that snapshot, only the first live node of the new version that has
-        offered its own state continues. A node that has replayed old commands offers its state only
-        when every other live node is waiting too, so that none has a better state.
+        Normally a node with the old code publishes that snapshot. In case none does, the upgraded
+        nodes offer their own states in the log. This method then returns on the first live node
+        that has offered, which has to take the snapshot.
+
+        `has_replayed` says that this node has rebuilt its state by running old commands on the new
+        code, so that the state may be wrong. Such a node offers its state only when every other
+        live node is waiting too.
         """
         client, own = self._client, self._client.metadata.node
         wait = WaitLog(logger, "publish the last state of the previous version")
@@ -166,11 +175,14 @@ class SnapshotExchange:
                 return
 
     async def _wait_for_hosts(self, after: int) -> bool:
-        """Wait for a snapshot after an index, while the newest snapshot mark may still bring one.
+        """Wait until another host publishes a snapshot that is newer than the log index `after`.
+
+        The newest snapshot mark is the request for that snapshot. The wait also ends when no host
+        is left that could still take a snapshot there.
 
         Returns:
-            Whether another snapshot mark may help, because hosts have declined this one or its
-            uploader is gone.
+            True if no snapshot has come but asking again may help: hosts have declined the request,
+            or the host that was to upload the snapshot is gone.
         """
         client, own, decoder = self._client, self._client.metadata.node, self._follower.decoder
         mark, began_s = decoder.marks[max(decoder.marks)], time.monotonic()
@@ -201,11 +213,18 @@ class SnapshotExchange:
             await asyncio.sleep(PAUSE_S)
 
     def _awaiting_handover(self) -> set[str]:
-        """Return the nodes of a new version that wait for a published snapshot, and take none."""
+        """Return the names of the upgraded nodes that wait for another node to publish a snapshot.
+
+        These nodes take no snapshot themselves, so nobody should wait for one from them.
+        """
         marks, published = self._follower.decoder.marks, self._follower.starts()[0].index
         return {name for at, mark in marks.items() if at > published for name in mark.awaited_by}
 
 
 def _is_answered(mark: SnapshotMarkState, awaited: set[str]) -> bool:
-    """Tell whether a second node has appended its checksum, or all `awaited` nodes have skipped."""
+    """Tell whether the node that uploads a snapshot can stop waiting for a checksum to compare.
+
+    It can stop once a second node has appended a checksum for the snapshot mark, or all `awaited`
+    nodes have said that they take no snapshot there.
+    """
     return len(mark.told) > 1 or awaited <= mark.skipped_by

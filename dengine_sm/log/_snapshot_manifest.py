@@ -40,7 +40,10 @@ from dengine_sm.snapshots import receive_files, send_files, sessions_in
 
 _CHUNK_BYTES = 512 << 10
 _WITH_SESSIONS = "snapshots with sessions/1"
-"""Begins a manifest that 0.3.0 has to refuse, because it would drop a snapshot's session table."""
+"""The first item of the manifest if a listed snapshot includes a table of client sessions. It makes
+release 0.3.0 refuse the manifest, because that release would install the snapshot without the
+sessions.
+"""
 _FILLING = encode(["being filled by 'dengine-sm move' or 'cluster seed'/1"])
 """The manifest of a log that `move` or `cluster seed` is filling. Earlier releases refuse it too,
 and quote it as an unknown format.
@@ -59,8 +62,9 @@ class Published:
     position: Position
     """The position after which a node that installs this snapshot reads the log."""
     origin: LogId
-    """The id of the last entry in the log's first published snapshot. In a seeded log, this id has
-    the term of the log that the seed came from.
+    """The id of the last entry in the first snapshot that this log has ever published. If the log
+    was created from another log's snapshot, a node recognizes that other log's final state by this
+    id, and accepts it.
     """
     blob: Any
     """The store's reference to the blob that holds the snapshot's files as a tar archive."""
@@ -148,7 +152,11 @@ class SnapshotManifest:
         await self._call("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))
 
     async def published(self, *, may_be_filling: bool = False) -> list[Published]:
-        """Return the published snapshots, the newest first; refuse a log that is being filled."""
+        """Return the published snapshots, the newest first.
+
+        While `move` or `cluster seed` is still copying data into the log, this raises
+        `CommitLogError`, unless `may_be_filling` is set.
+        """
         data, _ = await self._read_register()
         if data == _FILLING and not may_be_filling:
             raise CommitLogError(
@@ -158,7 +166,11 @@ class SnapshotManifest:
         return _unpack(data)
 
     async def set_filling(self, is_filling: bool) -> None:
-        """Keep all readers out of a log without snapshots until `commit`, or let them in again."""
+        """Mark a new log as being filled by `move` or `cluster seed`, or remove that marking.
+
+        Nodes refuse to open a log that is marked. `commit` removes the marking too, when it
+        publishes the first snapshot. A log that already has a snapshot stays unchanged.
+        """
         while True:
             data, version = await self._read_register()
             if (data == _FILLING) == is_filling or _unpack(data):

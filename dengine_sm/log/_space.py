@@ -30,14 +30,15 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import LogStore, Place, Space, StoreFullError, SupportsSpace
 
 _WARNING_RATIO = 0.7
-"""The share of its limit at which a store counts as nearly full. It is above the two thirds of
-`max_bytes` that the records may take without a retention.
+"""The share of its size limit at which a store counts as nearly full. If no history is retained,
+the records normally take up to two thirds of `max_bytes`. This share is higher, so that normal use
+causes no warning.
 """
 _POLL_S = 1.0
 _MEASURE_S = 30.0
 _STEP_RATIO = 0.02
-"""The store is measured again before `_MEASURE_S` has passed when new records have taken this share
-of its limit.
+"""The store's used space is normally measured every `_MEASURE_S` seconds. It is measured sooner if
+new records have taken this share of the store's size limit.
 """
 _ANSWER_S = 5.0
 _REPEAT_S = 3600.0
@@ -47,7 +48,10 @@ logger = logging.getLogger("dengine_sm.log")
 
 
 class Wanted(NamedTuple):
-    """The history that a node wants a full store to keep, and the sizes for estimating it."""
+    """How much history a node wants to keep when it deletes data from a full store.
+
+    `limits` is the retention. The two sizes serve to estimate how many snapshots fit into it.
+    """
 
     limits: HistorySection
     snapshot_bytes: int = 0
@@ -62,8 +66,9 @@ class StoreSpace:
     def __init__(self, client: StoreClient, follower: Follower) -> None:
         self._client, self._follower = client, follower
         self.wanted: Callable[[HistorySection], Wanted] = Wanted
-        """Returns what the node wants to keep, given the retention that the log stores; the node
-        sets it.
+        """A callback that decides how much history to keep when the store is full. Its argument is
+        the retention that is recorded in the log. The node replaces this default by its own
+        function.
         """
         self.begin(lambda format: False)
 
@@ -87,8 +92,9 @@ class StoreSpace:
         self._warned_s = -math.inf
         self.measured: Space | None = None
         self._stuck_at: list[Published] | None = None
-        """Set when the full store has refused a record and only a new snapshot could make room. It
-        then lists the newest published snapshot of that moment, or is empty without one.
+        """Remembers that the store is full, and that only a new snapshot could make room; None
+        otherwise. The value is a list with the snapshot that was the newest at that moment, or an
+        empty list if there was none. `needs_snapshot` is true until a newer snapshot is published.
         """
 
     @property
@@ -172,9 +178,10 @@ class StoreSpace:
         self._freed_to = kept[-1].position.sequence
 
     async def _drop_oldest(self, published: list[Published], *, is_retained: bool) -> None:
-        """Delete the oldest records, up to the next published snapshot, even if they are retained.
+        """Make room in a full store by deleting its oldest records, even retained ones.
 
-        That snapshot may be the newest one.
+        Each call deletes the records before one more published snapshot, which may even be the
+        newest snapshot. With `is_retained`, the loss of history is logged as a warning.
         """
         kept = [one for one in published if one.position.sequence > self._freed_to]
         oldest = kept[-1]
@@ -193,7 +200,11 @@ class StoreSpace:
             )
 
     async def _wanted(self, newest: Published) -> Wanted | None:
-        """Return how much history to keep; None if this node cannot know that, as when it lags."""
+        """Return how much history to keep when room is made in the store.
+
+        The result is None while this node has not caught up with the log, because it may not have
+        read the latest retention yet.
+        """
         follower = self._follower
         if self.is_opening:
             stored = await self._read_retention(Place(newest.position.sequence))

@@ -52,7 +52,11 @@ class StoreClient:
     async def begin(
         self, store: LogStore, clock: LogClock, count_retained: Callable[[Sequence[int]], int]
     ) -> None:
-        """Reset the shared state and read the node's local metadata, before the store is opened."""
+        """Prepare for a new run of the log, before its store is opened.
+
+        This resets the attributes that the parts of `SharedLog` share. It also reads from the
+        node's directory which log the node has used, and how far it has read.
+        """
         self.store, self.clock, self.retry = store, clock, RetryPolicy(self.timeout_s)
         self.manifest = SnapshotManifest(store, self.retry, count_retained)
         self.progress = asyncio.Event()

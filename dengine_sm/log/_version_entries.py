@@ -29,7 +29,11 @@ _STRICT = "strict/1"
 
 
 class VersionEntry(bytes):
-    """An encoded `Change` that is being proposed; its type sets it apart from any command."""
+    """The bytes of a log entry that changes a custom machine's version, before it is appended.
+
+    A client's command could have the same bytes, and would be escaped. This subclass of `bytes`
+    tells the node that the entry is its own.
+    """
 
     __slots__ = ()
 
@@ -47,10 +51,11 @@ class Change(NamedTuple):
         return VersionEntry(_CHANGE + encode(formats))
 
     def leaves(self, current: str) -> bool:
-        """Tell whether this change takes a log away from the version `current`.
+        """Tell whether this change of version has an effect on a log whose version is `current`.
 
-        Nodes that start together each append a version entry. An entry changes nothing if the log
-        already has its version, or if an entry of a later version has overtaken it.
+        Upgraded nodes that start together each append a change, so some changes are redundant. A
+        change has no effect if the log already has the version `new`. Nor has it any if another
+        change has meanwhile moved the log from `old` to a version later than `new`.
         """
         is_overtaken = is_older(self.new, current) and self.old != current
         return not (is_overtaken or self.new == current)
@@ -98,10 +103,17 @@ def split_by_version(stored: EntryBlock) -> list[tuple[EntryBlock, EntryBlock, C
 
 
 def first_change(stored: Iterable[bytes]) -> Change | None:
-    """Return the change in the first version entry, whose `old` is the version before it."""
+    """Return the first change of the machine's version among stored entries; None without one.
+
+    Its field `old` tells under which version the entries before it were written.
+    """
     return next(filter(None, map(change_in, stored)), None)
 
 
 def unescape(stored: bytes) -> bytes:
-    """Return the command of an entry that is no envelope; nothing for a version entry."""
+    """Return the command that the machine gets for a stored entry, which must not be an envelope.
+
+    This removes the prefix that `escape` may have added. An entry that changes the machine's
+    version has no command, and gives empty bytes.
+    """
     return b"" if stored.startswith(_CHANGE) else stored.removeprefix(_ESCAPE)

@@ -151,7 +151,11 @@ class SharedLog:
         )
 
     async def _check_embedded(self) -> None:
-        """Refuse a directory with an embedded log, unless this log was seeded with all of it."""
+        """Refuse to join the shared log if this node's directory has a local log with other data.
+
+        A local log is accepted if it is empty, or if the shared log was created from a snapshot at
+        its last entry. Otherwise its commands would silently be lost.
+        """
         segments = await in_thread(segment_paths, self._directory)
         if not segments:
             return
@@ -180,9 +184,10 @@ class SharedLog:
         return self._expected
 
     async def _reach(self, retry: RetryPolicy, connect: Callable[[], Awaitable[T]]) -> T:
-        """Connect with retries, and meanwhile record the reason for the wait in the outage's file.
+        """Connect to the store with retries, and keep the reason for any delay in a file.
 
-        A caller whose timeout is shorter than the log's reads that reason for its error message.
+        The file is in the data directory. A process that gives up waiting for this node reads it,
+        to name the cause in its own error message.
         """
         name, outage = self.store.name, self._client.outage
 

@@ -30,8 +30,9 @@ from dengine_sm.log._embedded.segments import (
 from dengine_sm.log.contract import PurgedError
 
 _LOOK_S = 0.002
-"""The least time between two checks that SYNCED was not replaced. No node can start on another log
-within this time.
+"""The least time between two checks that the log's file SYNCED is still the file that was opened.
+Checking more often is needless: replacing the log and starting a node on the new one takes longer
+than this.
 """
 _READ_BYTES = 1 << 20
 
@@ -61,12 +62,16 @@ class SyncedEnd:
 
 
 class Tail:
-    """Follows a log that another process may be writing, up to the end in SYNCED; changes nothing.
+    """Reads the new entries of an embedded log that another process may be writing.
+
+    It changes no file. It reads only up to the offset in the log's file SYNCED, which says how far
+    the writer has synced the log.
 
     Args:
         directory: holds the files of the log.
         last: the entry after which reading begins.
-        has_node: whether a node has opened the log since any power failure, so SYNCED is exact.
+        has_node: whether a node is known to have opened the log since the last power failure. A
+            power failure can leave SYNCED out of date, and a node corrects it.
     """
 
     def __init__(self, directory: Path, last: LogId = LogId.ZERO, has_node: bool = False) -> None:
@@ -180,7 +185,11 @@ class Tail:
                 raise
 
     def _passing(self, segment: Segment, fd: int, end: int) -> Iterator[Frame]:
-        """Yield the frames from `segment.end` up to an offset, and move that end past each."""
+        """Read a log file's frames from the offset `segment.end` to `end`, and yield them.
+
+        Before each frame is yielded, `segment.end` and `segment.next_index` are advanced past it,
+        so that the next call continues there.
+        """
         size = _READ_BYTES
         while True:
             base = segment.end

@@ -30,9 +30,14 @@ from dengine_sm.log._embedded.segments import (
 )
 
 _MAYBE_FRAME = re.compile(rb"(?=\0(?!\0{3}).{3}\0\0[\0-\4])", re.DOTALL)
-"""Matches where a frame may begin: a size of less than 16 MiB, and `MAX_BATCH_COMMANDS` at most."""
+"""Matches bytes that could be the head of a frame, for finding intact frames after a damaged one. A
+head has a payload size below 16 MiB, followed by an entry count of at most about
+`MAX_BATCH_COMMANDS`.
+"""
 _CHECKED_BYTES = 256 << 20
-"""A start checks this much of the log's end, and the rest in the background."""
+"""When a node starts, it checks this many bytes at the end of the log for damage. It checks the
+older files later, in the background.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 

@@ -76,11 +76,14 @@ class Segment:
     places: list[tuple[int, int]] = attrs.field(factory=list)
     """The first log index and the offset of one frame in every 64 KiB, for seeking in the file."""
     is_checked: bool = True
-    """Whether the start has read and checked the file's frames. If not, `end` and `next_index` come
-    from the file's size and from the next file's header.
+    """Whether the file's frames were read and checked when the log was opened. Older files are
+    skipped then, to save time. For a skipped file, `end` is the file's size, and `next_index` comes
+    from the next file's header.
     """
     allows_envelopes: bool = False
-    """Whether this process has raised the version in the file's header, as envelopes require."""
+    """Whether this process has already set the file's header to the format version that permits
+    envelopes, which are commands with a session id.
+    """
 
     def note_frame(self, offset: int, end: int, count: int) -> None:
         if not self.places or offset - self.places[-1][1] >= _PLACE_EVERY_BYTES:
@@ -89,7 +92,11 @@ class Segment:
         self.next_index += count
 
     def place_before(self, index: int) -> tuple[int, int]:
-        """Return the first log index and the offset of a frame from which `index` is reached."""
+        """Return where to begin reading the file in order to find the entry at `index`.
+
+        The result describes a frame at or before that entry: the log index of the frame's first
+        entry, and the frame's offset.
+        """
         at = bisect_right(self.places, (index, self.end)) - 1
         return self.places[at] if at >= 0 else (self.first_index, HEADER.size)
 
@@ -103,9 +110,11 @@ class Segment:
 def create_log(
     directory: Path, last: LogId, times: tuple[int, int], blocks: Iterable[EntryBlock] = ()
 ) -> None:
-    """Replace the log in a directory by one that follows `last`, and has only these entries.
+    """Replace the log in a directory by a new log that has only the entries in `blocks`.
 
-    Later entries get a higher term, so that their ids differ from any that were lost.
+    `last` and `times` are the id and the times of the entry just before the new log's first.
+    Entries that are appended later get a higher term, so that their ids differ from those of any
+    lost entries.
     """
     with storage_errors(directory, "create the log"):
         # An existing directory is filled in place, because it may be a link or a mount point, or
@@ -179,7 +188,10 @@ def time_at(directory: Path, index: int) -> int:
 
 
 def is_unfinished(path: Path) -> bool:
-    """Tell whether `path` is a new log's SYNCED, which a crash may leave without a segment."""
+    """Tell whether `path` is the file SYNCED of a log that has never had an entry.
+
+    A crash during the creation of a log may leave only that file, which must not count as data.
+    """
     return path.name == "SYNCED" and path.read_bytes() == pack_synced(1, HEADER.size)
 
 
@@ -193,7 +205,10 @@ def create_segment(directory: Path, term: int, before: LogId, times: tuple[int, 
 
 
 def allow_envelopes(segment: Segment) -> None:
-    """Raise the version of a file durably, so that releases without envelopes refuse it."""
+    """Set a log file's header to the format version that permits envelopes, and sync it.
+
+    A release that does not know envelopes then refuses the file, instead of misreading it.
+    """
     if segment.allows_envelopes:
         return
     # The header lies within one sector, so a crash leaves the old one or the new one.

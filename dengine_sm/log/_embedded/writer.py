@@ -65,8 +65,9 @@ so two changes within this span may get the same time.
 _READ_BLOCKS = 16
 _PIECE_BYTES = 1 << 19
 _BRIEF_BYTES, _BRIEF_S = 1 << 16, 0.001
-"""The event loop writes a frame itself only if the frame is smaller than `_BRIEF_BYTES`, and the
-last sync took less than `_BRIEF_S`.
+"""The limits for writing and syncing the log directly on the event loop, and not in a thread. The
+write must be smaller than `_BRIEF_BYTES`, and the previous sync must have taken less than
+`_BRIEF_S`.
 """
 
 logger = logging.getLogger("dengine_sm.log")
@@ -101,8 +102,9 @@ class FileLog:
         self._reserved = 0
         self._next_look_s = 0.0
         self._has_pieces = False
-        """Whether the open file has pieces of a large command whose entry still has to follow in
-        that file.
+        """Whether a large command is partly written. Such a command is written in pieces, followed
+        by an entry that refers to them. All of these must be in one file, so no new file is begun
+        meanwhile.
         """
         self._is_beginning = False
         """Whether an attempt to begin a new file has failed. The new file may exist, so the old
@@ -138,7 +140,11 @@ class FileLog:
             self._scrubbing = asyncio.create_task(self._scrub())
 
     async def _scrub(self) -> None:
-        """Check the files that the start has skipped; a replay checks those that it reads."""
+        """Check in the background the older log files, which `open` has skipped to save time.
+
+        Damage is only logged. A replay does not rely on this check, because it checks whatever it
+        reads.
+        """
         for segment in [one for one in self._segments if not one.is_checked]:
             try:
                 await in_thread(check_skipped, segment)
@@ -223,7 +229,7 @@ class FileLog:
         )
 
     def require_in_place(self) -> None:
-        """Raise `StorageError` unless the file that is appended to still has its path."""
+        """Raise `StorageError` if the log's open file was deleted, moved or replaced."""
         # After a `stat` of a file, Linux records the next write's time exactly, which makes that
         # write a third slower. So the file is checked only if the directory's entries have changed.
         path, opened = self._place
@@ -243,7 +249,10 @@ class FileLog:
     # Appending
 
     async def append(self, batch: Batch) -> None:
-        """Write and sync a batch as one frame, after the pieces of large commands."""
+        """Write a batch to the log's file as one frame, and sync it.
+
+        A large command is first written in pieces, and the frame then has only the pieces' offsets.
+        """
         worker = self._worker
         if worker is None:
             batch.fail(NotRunningError(f"{self.directory}: the log is closed; nothing changed"))
@@ -380,10 +389,10 @@ class FileLog:
     def _announce(
         self, batch: Batch, index: int, term: int, times: tuple[int, int], is_early: bool
     ) -> None:
-        """Remember the batch that is being synced, for `_commit`.
+        """Keep a batch that is written but not yet synced; `_commit` releases it after the sync.
 
-        With `is_early`, the sync runs in a thread, so `follow` yields the entries as `Coming`
-        meanwhile.
+        `is_early` says that the sync runs in a thread. `follow` then yields the entries at once as
+        `Coming`, so that the machine can prepare for them during the sync.
         """
         entries = EntryBlock(index, term, [times] * len(batch.commands), batch.commands)
         self._announced = Committed(entries, batch)
@@ -392,14 +401,18 @@ class FileLog:
             self._wake_follower()
 
     def _commit(self) -> None:
-        """Let `follow` yield the batch that `_announce` has remembered, now that it is synced."""
+        """Hand the batch that has just been synced to `follow`, which yields it as committed."""
         self._last_id = self._announced.entries.last_id
         self._queue.append(self._announced)
         del self._announced
         self._wake_follower()
 
     def _reserve(self, end: int) -> None:
-        """Fill the file with zeros beyond `end`; if that fails, the file grows with each frame."""
+        """Extend the log's file with zeros after the offset `end`, to make later syncs faster.
+
+        A sync is faster if the file does not grow. An error is ignored, because the zeros are not
+        needed for correctness.
+        """
         with suppress(OSError):
             for offset in range(end, end + min(_RESERVE_BYTES, end), len(_ZEROS)):
                 write_at(self._fd, _ZEROS, offset)
