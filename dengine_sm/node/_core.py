@@ -78,7 +78,10 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 class NodeCore:
-    """The parts of a `Node`. The servers of this package get it with `_internal.core_of`."""
+    """Holds the internal parts of a `Node`, and handles the node's failure and stop.
+
+    Other code of this package, such as the servers, gets a node's core from `_internal.core_of`.
+    """
 
     def __init__(
         self, source: MachineSource, log: CommitLog, config: NodeConfig, clock: Clock, role: Role
@@ -114,7 +117,11 @@ class NodeCore:
         return self.traits.schema() if self.config.backup.auto_restore else b""
 
     def renew(self) -> None:
-        """Make new parts for a start, because the old parts may belong to another event loop."""
+        """Create the node's parts anew, such as its proposer and applier, for each start.
+
+        The parts from an earlier run cannot be reused, because they may belong to another event
+        loop.
+        """
         self._loop, self.pid = running_loop(), os.getpid()
         self.clock = LogClock(self.clock_source)
         self.manager = MachineManager(self.source, self.directory, self._store, self.log_abilities)
@@ -179,9 +186,10 @@ class NodeCore:
         return set()
 
     async def _withdraw(self) -> None:
-        """Withdraw the schema that this node has offered, so that no deploy waits for this node.
+        """Tell the other nodes that this node stops, so that no deploy of a `Machine` waits for it.
 
-        If the withdrawal fails, the other nodes notice later that this node is gone.
+        This takes back the node's record in the log of which schema its code has. If that fails,
+        the other nodes notice later that this node is gone.
         """
         evaluator = offered(self.committer and self.committer.evaluator, SupportsWithdrawal)
         if evaluator is None or self.committing is None or self.manager.is_rebuilding:
@@ -259,7 +267,10 @@ class NodeCore:
 
     @property
     def owes_snapshot(self) -> bool:
-        """Whether the stopped node has left the taking of its last snapshot to another worker."""
+        """Whether the node has stopped without its final snapshot, leaving that to the next node.
+
+        This happens when another worker is waiting to become the primary worker of the directory.
+        """
         return self.last_snapshot is not None and self.last_snapshot.is_left_to_worker
 
     async def finish_tasks(self) -> None:
@@ -325,9 +336,12 @@ class NodeCore:
                 logger.info("node %s has stopped", self.config.node.name)
 
     async def _use_log_last(self) -> None:
-        """Before the log closes, append the latest answers' checksums and report a failed command.
+        """Do the last work of a stop that needs the log to be open.
 
-        Edited code may replay those commands next, and needs the checksums to notice a difference.
+        First, append the checksums of this node's latest answers. If changed code replays those
+        commands at the next start, the checksums reveal any different answer. Second, if a command
+        has made the node fail, search the log for another host's answer to it, and report the
+        failure.
         """
         is_log_sound = not self.outage and (self.failure is None or self._remedy is not None)
         if self.manager.exchange is not None and is_log_sound:
@@ -405,12 +419,15 @@ class NodeCore:
         return self.manager.is_custom
 
     async def propose_envelope(self, envelope: bytes) -> ApplyResult:
-        """Commit an envelope; `ApplyInSessionRequest` in `api/node.proto` has the rules.
+        """Commit a custom machine's command within a session, or open a session.
+
+        `envelope` has a session id, a sequence number and the command. `ApplyInSessionRequest` in
+        `api/node.proto` explains the special meanings of 0.
 
         Raises:
             UnsupportedError: the machine has its own sessions, or the log cannot carry any.
-            CommitLogError: the log has refused, or a node of a release without envelopes follows
-                it.
+            CommitLogError: the log has refused the entry, or another node of the log runs a release
+                that is too old for sessions.
         """
         self.running_here()
         session_id, sequence, command = (envelope := Envelope(envelope)).unwrap()
@@ -457,7 +474,11 @@ class NodeCore:
         return await self.local_revisions()
 
     def commit_own(self, request: Any) -> Awaitable[Any]:
-        """Queue a request of this package for the evaluator, even one that no client may send."""
+        """Commit a request to a `Machine` that this package has built, and return its future.
+
+        Unlike the commands of `propose`, the request is an object and not bytes. It may also be of
+        a kind that clients are not allowed to send, such as an operator's order.
+        """
         if self.committer is None:
             raise self.refusal()
         return self.committer.enqueue(request)

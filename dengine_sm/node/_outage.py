@@ -17,7 +17,7 @@ class CutOffError(DEngineError):
     def __init__(self, outage: str) -> None:
         super().__init__(outage)
         self.outage = outage
-        """As `Node.outage`."""
+        """Why the node cannot reach its log; the same text as `Node.outage`."""
 
     def __str__(self) -> str:
         return f"this node is cut off from the log: {self.outage}"

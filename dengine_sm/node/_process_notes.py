@@ -23,7 +23,11 @@ _MOST_READS = 5
 
 
 class _Note:
-    """A locked file with a text that one connection shows to other processes; not thread-safe."""
+    """A small file through which one process shows a text to the others of its data directory.
+
+    The writer keeps the file locked, so readers can tell when the writer has died. An instance is
+    not thread-safe.
+    """
 
     _prefix: str
     """What the file names of all notes of this kind begin with."""
@@ -102,15 +106,17 @@ class HolderNote(_Note):
 
 
 class GaveWayNote(_Note):
-    """A note that a worker runs rolled-back code, and does not become the primary worker.
+    """A file by which a worker tells the others that it has deployed older code, as a rollback.
 
-    The worker leaves the node to a worker of the newer release, which was withdrawn.
+    That worker has then handed the node back to a worker that still has the newer code. The note
+    keeps the other workers with the older code from each becoming the primary worker, only to hand
+    the node back too.
     """
 
     _prefix = "gave-way-"
 
     def show(self, code: str) -> None:
-        """Write the note, with the fingerprint of this worker's code as its text."""
+        """Write this worker's note; `code` is the fingerprint of its application's code."""
         self._write(code)
 
     def shown(self) -> list[str]:
@@ -124,7 +130,11 @@ def read_cache_warnings(data_dir: Path) -> list[str]:
 
 
 def with_live_checks(machine: Mapping[str, Any], nodes: Collection[str]) -> dict[str, Any]:
-    """Return the status of a `Machine`, keeping only the deploy progress of the live `nodes`."""
+    """Return a copy of a `Machine`'s status without the deploy progress of nodes that are gone.
+
+    During a deploy, the status shows how far each node has checked the stored rows. `nodes` has the
+    names of the nodes that are alive.
+    """
     return _with_checks(machine, [one for one in machine.get(_KEY, ()) if one["node"] in nodes])
 
 

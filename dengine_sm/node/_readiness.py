@@ -60,7 +60,11 @@ def _is_refusing(core: NodeCore) -> bool:
 
 
 def _is_busy_on_time(core: NodeCore) -> bool:
-    """Tell whether the node is busy with a recent command that it began soon after its commit."""
+    """Tell whether the node is only busy with a slow command, and is not lagging behind the log.
+
+    Such a node still counts as ready. It must have begun the command within `_ON_TIME_S` of the
+    commit, and the chunk must not have run for longer than `_LONGEST_S`.
+    """
     if (chunk := core.applier.chunk) is None or core.manager.is_rebuilding or _is_refusing(core):
         return False
     if time.perf_counter() > chunk.began_s + _LONGEST_S:
@@ -79,7 +83,11 @@ async def wait_ready(core: NodeCore) -> None:
 
 
 async def _wait_ready_or_busy(core: NodeCore) -> bool:
-    """Return False once the node is ready, or True as soon as `_is_busy_on_time` holds."""
+    """Wait until the node has caught up with the log, or turns out to be in a slow command.
+
+    Return False if it has caught up. Return True if it is busy with a command that it began without
+    delay, as `_is_busy_on_time` decides.
+    """
     waiting = asyncio.ensure_future(wait_ready(core))
     try:
         while not (await asyncio.wait([waiting], timeout=_POLL_S))[0]:

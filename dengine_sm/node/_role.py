@@ -15,20 +15,28 @@ from dengine_sm.log.contract import CommitLog
 
 
 class HeadStart(Protocol):
-    """Work that a worker has done for its future node while another was the primary worker.
+    """What a waiting worker has prepared, so that it starts faster as the next primary worker.
 
-    The work is a copy of the state from the node's own directory, and the check of a deploy on that
-    copy.
+    While another process was the primary worker, this worker has read a copy of the state from the
+    data directory. If it brings new code, it has also checked the rows of that copy against the
+    code, as a deploy requires.
     """
 
     def has_rows_for(self, log: CommitLog) -> bool:
-        """Tell whether there is a copy of the state, and `log` has the entries after that copy."""
+        """Tell whether the worker has prepared a copy of the state that the node can start from.
+
+        That requires `log` to still have all entries that were committed after the copy was made.
+        """
 
     def fill(self, machine: StateMachine) -> bool:
         """Move the copy of the state into an empty in-memory machine; tell whether that worked."""
 
     async def continue_check(self, machine: StateMachine, log: CommitLog) -> None:
-        """Hand the deploy's check over to the node's machine, before any entry is applied."""
+        """Pass on to `machine` which rows the worker has already checked against its new code.
+
+        A deploy has to check all stored rows, and can then skip those that have not changed since.
+        The node calls this method before it applies any entry.
+        """
 
 
 @attrs.frozen(kw_only=True)
@@ -49,9 +57,13 @@ class Role:
     deletes history only for a purge.
     """
     is_trial: bool = False
-    """Whether the node only tries a start on a copy, before `auto_restore` takes a backup over."""
+    """Whether the node is started only as a test, on a copy of the backed-up data. `auto_restore`
+    runs this test before it makes this instance the backup's writer, which stops the previous
+    instance.
+    """
     is_service: bool = False
-    """Whether the node's program is declared as the service, as by `serve()`, and so is no script.
+    """Whether the node belongs to the long-running service, as after `serve()` or in
+    `dengine-sm run`, and not to a short script.
     """
     processes: object = None
     """The processes that share the node through `connect`, for the machine's evaluator."""
@@ -60,18 +72,22 @@ class Role:
     history_version: Callable[[], object] = lambda: None
     """Returns a value that changes whenever the result of `history` does, and is cheaper to get."""
     new_history: Callable[[], HistorySection | None] = lambda: None
-    """Returns the retention that is being deployed, if any. The node needs it to free a full store,
-    which cannot record that retention.
+    """Returns the new limits on history that this process is about to record, if any. A full store
+    has no room for that record, so the node uses these limits directly when it deletes history to
+    make room.
     """
     keep_history: Callable[[HistorySection], None] = lambda history: None
     """Is called with the retention that `auto_restore` has found in the backup, to store it."""
     check_server: Callable[[], Awaitable[None]] | None = None
-    """Raises if the node's server could not start; is called before a backup is taken over."""
+    """Raises an error if the node's server would fail to start. `auto_restore` calls it before it
+    makes this instance the backup's writer, so that an instance that cannot serve does not stop a
+    working one.
+    """
     is_undeclared: bool = False
     """Whether `connect` runs the node without a call of `serve()`.
 
-    Programs of 0.5.0 learn from a logged error that another instance has taken their backup over.
-    So such a node logs an error when it first refuses a command for that reason.
+    Such a node logs an error when it first refuses a command because another instance has become
+    its backup's writer. Programs that were written for 0.5.0 rely on that error.
     """
     known_log: str = ""
     """The identity of the shared log that this process has used before."""

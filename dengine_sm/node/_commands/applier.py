@@ -85,9 +85,10 @@ class _ReadAhead:
             task.cancel()
 
     async def beside(self, work: Awaitable[None]) -> None:
-        """Await `work` while reading the log on, because `work` waits for later records.
+        """Await `work`, and keep reading the log meanwhile.
 
-        The items that are read meanwhile are kept for `next`.
+        This is for work that waits for later records of the log, and would hang if nothing read
+        them. The items that are read meanwhile are kept, and `next` returns them later.
         """
         task = asyncio.ensure_future(work)
         try:
@@ -113,7 +114,11 @@ class _ReadAhead:
 
 
 def _answer_renewals(item: _Item, renewals: Renewals) -> int:
-    """Answer the lease renewals in a log item whose result is certain; return the item's bytes."""
+    """Answer early the lease renewals among a log item's entries, before they are applied.
+
+    Only the renewals that are certain to succeed are answered. The result is the size of the item's
+    commands in bytes, by which the caller limits how far it reads ahead.
+    """
     if not isinstance(item, Committed):
         return 0
     for position, value in renewals.answers(item.entries):
@@ -147,20 +152,23 @@ class Applier:
         self.times = (0, 0)
         """The wall-clock and elapsed time of the last entry applied."""
         self.long_index = 0
-        """The last log index of the latest chunk that was long enough to read ahead during it. Such
-        a chunk may have changed very many keys.
+        """The last log index of the latest key-value chunk that scanned so many rows that it was
+        applied in a thread. Such a chunk may have changed very many keys, so `Node.events` reads
+        its changes in a thread too.
         """
         self.work_s = 0.0
         """The total time that a custom machine has spent on entries in this run, without time spent
         waiting.
         """
         self.received_to = 0
-        """The last log index of a custom machine's commands that this run has not proposed itself,
-        because they were replayed or came from another node.
+        """The highest log index with a custom machine's command that this node has not proposed
+        since its start. Such a command was replayed, or came from another node, so other code than
+        this node's may have acknowledged it.
         """
         self.reopened_before = 0
-        """The log index that a state has to reach after it was reopened on a full disk. Until it
-        does, that state may be older than what earlier reads have seen.
+        """After a full disk, the state is reopened, and may have lost its latest entries. Until it
+        has applied this log index, it may be older than what earlier reads have seen. The value is
+        0 if the state was never reopened.
         """
         self.is_stopping = False
         self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
@@ -170,7 +178,9 @@ class Applier:
         self.before_version: Callable[[Change], Awaitable[None]] | None = None
         """Runs before a version entry of a shared log is applied."""
         self.before_replay: Callable[[], Awaitable[None]] | None = None
-        """Runs before this code applies commands that another version has written to a shared log.
+        """A callback for upgrades on a shared log. It is awaited before this node replays commands
+        that an earlier version of the custom machine has written, so that the node can get that
+        version's snapshot instead.
         """
         self.on_applied: Callable[[EntryBlock], None] | None = None
         """Is called with the entries of each chunk, before their callers are answered."""
@@ -258,7 +268,10 @@ class Applier:
                     self.has_earlier_deadline.set()
 
     def _delay_of(self, entries: EntryBlock) -> float:
-        """Return how long entries have waited; infinity if this node was cut off meanwhile."""
+        """Return how many seconds ago the first of these entries was appended to the log.
+
+        The result is infinity if this node has been cut off from the log at any time since then.
+        """
         delay_s = (self._clock.elapsed_ms() - entries.times[0][1]) / 1000
         return delay_s if delay_s < self._manager.abilities.reached_for_s() else math.inf
 
@@ -335,7 +348,10 @@ class Applier:
             await self._proposer.propose(b"")
 
     async def repair(self, damage: CorruptionError, machine: Any) -> None:
-        """Have a damaged machine rebuilt, and return when another machine has replaced it."""
+        """Request a rebuild of the damaged state of `machine`, and wait until it is done.
+
+        The rebuild creates a new machine instance, which replaces `machine`.
+        """
         if self._manager.machine is machine:
             self.on_damage(damage)
         while self._manager.machine is machine:

@@ -10,13 +10,18 @@ from dengine_sm.node._core import NodeCore
 from dengine_sm.node._process_notes import CheckNote
 
 _PROMPT_S = 1.5
-"""How long `reaches_log` waits for the log. A slower answer may have waited for the end of an
-outage.
+"""How long `reaches_log` waits for the shared log to answer. A slower answer does not count,
+because the request may have been held up by an outage that has only just ended.
 """
 
 
 class NodeContext:
-    """What the evaluator of a `Machine` may ask of its node: `EvaluationContext`, and more."""
+    """The parts of a node that a `Machine` needs in order to run its commands and tasks.
+
+    The node passes this object to the machine's evaluator, which runs each command before its
+    changes are logged. It implements the protocol `EvaluationContext`, and has some further
+    members.
+    """
 
     def __init__(self, core: NodeCore) -> None:
         self._core, self._manager, self._applier = core, core.manager, core.applier
@@ -28,14 +33,16 @@ class NodeContext:
             core.applier.repair,
         )
         self.present = core.clock.present
-        """Returns the wall-clock and elapsed time, like `stamp`, but with the wall-clock time
-        exactly as the clock shows it.
+        """Returns the present wall-clock time and elapsed time, in milliseconds. Unlike the time
+        that `stamp` gives to log entries, this wall-clock time goes back if the system's clock is
+        set back.
         """
         self.processes: Any = core.role.processes
         """The processes that share the node through `connect`."""
         self.members, self.reached_for_s = core.members, core.log_abilities.reached_for_s
         self.show_check = CheckNote(core.directory.path).show
-        """Shows the progress of a deploy's check in the node's status; None removes that progress.
+        """A function that shows in the node's status how far a deploy has got with checking the
+        stored rows against the new code. Calling it with None removes that information.
         """
         self.runs_tasks, self.is_temporary = core.config.node.run_tasks, core.role.is_temporary
 

@@ -26,13 +26,16 @@ class FailedCommand:
     cause: str
     """The type of the exception, and the line of the machine's own code that has raised it."""
     suspects: dict[int, tuple[int, int]]
-    """The times of the entries that may have caused the exception, by log index."""
+    """The entries that may have caused the exception. Each key is a log index, and its value is
+    that entry's wall-clock and elapsed time.
+    """
     machine: str
     """The machine's class as `MODULE:CLASS`, the form that `--machine` takes."""
     may_be_storage: bool
     entry: tuple[int, int] | None = None
-    """The index and `time_ms` of the entry that has raised; None unless that entry is known for
-    certain and `apply` can read both values.
+    """The log index and `time_ms` of the entry at which the machine has raised. The error message
+    suggests code for `apply` that rejects exactly this entry by these two values. So this is None
+    if the entry is uncertain, or if the machine's `apply` has no access to them.
     """
 
     @classmethod
@@ -64,7 +67,10 @@ class FailedCommand:
 
 
 def failed_command(error: BaseException) -> FailedCommand | None:
-    """Return the command that has caused a node's failure, if any; the node has reported it."""
+    """Return the `FailedCommand` that is attached to an error; None if no command caused it.
+
+    The node logs its own report of a failed command, so the caller need not log the error again.
+    """
     return vars(error).get(_MARK)
 
 
@@ -95,7 +101,10 @@ def _import_name(cls: type) -> str:
 
 
 def _entries_in_frames(error: BaseException | None) -> list[int]:
-    """Return the indexes of the entries in the variables of a traceback, the innermost last."""
+    """Return the log index of each `Entry` that a local variable in the error's traceback holds.
+
+    The innermost frame comes last. Its entry is probably the one that the machine was applying.
+    """
     return [
         value.index
         for frame, _ in walk_tb(error.__traceback__ if error else None)

@@ -39,8 +39,8 @@ class ProposalMethods:
     def propose(self, command: bytes) -> Coroutine[Any, Any, ApplyResult]:
         """Commit a command, and return what applying it gave.
 
-        Cancelling does not take the command back. Small commands pass those over 64 KB that wait:
-        await a command before you propose one that has to come later.
+        Cancelling does not take the command back. A small command may overtake a queued command of
+        over 64 KB. So if the order matters, await one command before you propose the next.
 
         Raises:
             NotRunningError: the node is stopped; nothing was proposed.

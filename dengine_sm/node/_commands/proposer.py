@@ -39,13 +39,14 @@ class _Queue:
 class Proposer:
     """Collects proposed commands into batches, and appends each batch to the log.
 
-    Large commands wait in a queue of their own, so that small commands pass them. Each queue keeps
-    its order.
+    Large commands wait in a queue of their own, so that small commands can overtake them. Each
+    queue keeps its order.
 
     Args:
         log: has to be open before `run` is called.
-        is_replaced: tells whether another instance has taken the backup over. The backup reports
-            that itself, so the proposer logs no error for it.
+        is_replaced: tells whether another instance of the service now writes this node's backup
+            (`auto_restore`). This node then refuses commands. The backup's code reports the reason,
+            so the proposer logs no error for it.
     """
 
     def __init__(self, log: CommitLog, is_replaced: Callable[[], bool] = lambda: False) -> None:
@@ -190,7 +191,11 @@ class Proposer:
             await queue.wake
 
     def _note_failures(self, latest: Batch) -> None:
-        """Forget failed batches; report when the log begins to refuse, and when that ends."""
+        """Count and drop the batches that have failed, and track whether the log accepts appends.
+
+        `latest` is the batch that was just appended. One message is logged when appends begin to
+        fail, and one when they succeed again.
+        """
         # A rebuild may have failed the latest batch meanwhile, which says nothing about the log.
         refusal = latest.error if latest in self._appended else None
         for failed in [one for one in self._appended if one.error is not None]:
@@ -260,9 +265,12 @@ class Proposer:
         self._appended.clear()
 
     def refuse_appended(self, refusal: DEngineError, never_runs: Callable[[bytes], bool]) -> None:
-        """Fail with `refusal` each appended batch whose commands no node will ever run.
+        """Give the error `refusal` to the callers of appended commands that will never be executed.
 
-        The callers get a known outcome, although the batch may still be committed.
+        For example, an upgrade closes all sessions, so every node will skip their commands that
+        follow it in the log. A batch fails only if `never_runs` is true for all of its commands.
+        Its callers then know for certain that nothing has changed, even if the batch is still
+        committed.
         """
         for batch in [one for one in self._appended if all(map(never_runs, one.commands))]:
             self._appended.discard(batch)

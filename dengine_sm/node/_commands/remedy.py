@@ -23,8 +23,9 @@ from dengine_sm.node._state.data_directory import is_only_restored
 from dengine_sm.node._state.machine_manager import MachineManager
 
 _SEARCH_S = 5.0
-"""How long a failed node searches the log for another host's answer. This is longer than a dead
-node still counts as a member of the log.
+"""How long a node that has failed at a command waits to learn whether another host has answered
+that command. A dead node stays in the log's list of members for a few seconds; this time is longer,
+so that the wait outlasts it.
 """
 _REPORTED: dict[Path | None, FailedCommand] = {}
 """The failed command that was last reported for each data directory. It is global, because
@@ -47,10 +48,10 @@ class Remedy:
     """
 
     def report(self, *, may_wait: bool) -> None:
-        """Log the report now, unless it is left to `report_after_search`.
+        """Log which command has stopped the node, with advice on how to continue.
 
-        The report is left to that method if `may_wait` is set and only the shared log can tell
-        whether the command was answered.
+        The advice depends on whether the command was ever answered. If only the shared log can tell
+        that, and `may_wait` is set, nothing is logged yet: `report_after_search` does so later.
         """
         directory = self._manager.directory
         if (entry := self._failed.entry) is None or (notes := self._manager.answers) is None:
@@ -65,7 +66,10 @@ class Remedy:
             self._log(is_answered=None)
 
     async def report_after_search(self) -> None:
-        """Search the shared log, which is still open, for another host's answer; log the report."""
+        """Find out whether another host has answered the failed command, and then log the advice.
+
+        The search reads the shared log, so the node calls this method before it closes that log.
+        """
         entry, exchange, is_answered = self._failed.entry, self._manager.exchange, None
         if entry is None or exchange is None:
             return
@@ -137,7 +141,12 @@ class Remedy:
         )
 
     def _rejection(self, is_answered: bool | None) -> str:
-        """Return the advice to reject only this entry, unless a caller may have got its answer."""
+        """Return the part of the error message that says whether to reject the failed command.
+
+        Code that rejects this one entry is suggested only if the command was never answered. If it
+        was answered, the text advises going back to the earlier code. If that is unknown, the text
+        is empty.
+        """
         if is_answered:
             return "A host has answered this command before, so go back to the code that it ran. "
         if (entry := self._failed.entry) is None or is_answered is None:

@@ -26,7 +26,11 @@ def request_for(formats: Sequence[str]) -> Envelope:
 
 
 def formats_in(command: bytes) -> list[str]:
-    """Return the formats in a session request; a `Client` or an HTTP caller names none."""
+    """Return the versions of the machine that the sender of a session request has named.
+
+    They are the sender's `snapshot_format`, followed by its `same_commands_as`. The list is empty
+    for a `Client` or an HTTP caller, which names no version.
+    """
     if command.startswith(_SPEAKS):
         with suppress(ValueError, TypeError):
             return [*map(str, decode(command.removeprefix(_SPEAKS)))]
@@ -34,7 +38,10 @@ def formats_in(command: bytes) -> list[str]:
 
 
 def refusal_by(format: str) -> Refusal:
-    """Return the refusal of a session request, which names the format that this node runs."""
+    """Return the result with which a node refuses a session to a sender of another version.
+
+    The result includes `format`, the node's own `snapshot_format`, for the sender's error message.
+    """
     return Refusal(0, Outcome.REJECTED, _RUNS + format.encode())
 
 

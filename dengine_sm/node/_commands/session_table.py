@@ -45,12 +45,17 @@ _MAX_RESULTS_BYTES = 8 << 20
 
 @attrs.frozen
 class Refusal(ApplyResult):
-    """An answer that the node gives in place of the machine; no machine's result has this type."""
+    """A rejection that comes from the node and not from the machine, as for an expired session.
+
+    A machine's own rejection could have the same bytes, so only this type tells the two apart.
+    """
 
 
 _Kind: TypeAlias = Literal["erase", "open", "first", "repeated", "passed", "expired"]
 Verdict: TypeAlias = tuple[int, int, int, _Kind]
-"""An envelope's position, session and sequence number, and what the table has decided about it.
+"""What the session table has decided about one envelope, such as "first" to run its command, or
+"repeated" for a retry. The items are the envelope's position in its chunk, its session id, its
+sequence number, and the decision.
 
 It is a plain tuple because every node makes one verdict for each command, and creating a
 `NamedTuple` would cost as much as the decision.
@@ -78,16 +83,20 @@ class SessionTable:
         self._results: OrderedDict[int, tuple[int, ApplyResult]] = OrderedDict()
         self._results_bytes = 0
         self.strict_version: str = fields[5] if len(fields) > 5 else ""
-        """The log's present version if a strict version entry began it; otherwise empty."""
+        """The `snapshot_format` to which the log was last upgraded, if the machine of that upgrade
+        has `strict=True`; otherwise empty. Such an upgrade closes all sessions, and this value
+        keeps a repeated entry for the same upgrade from closing them again.
+        """
         self._inherited: dict[int, str] = {}
-        """For each session that was open at the last change of version, the version before that
-        change. This only serves a warning.
+        """Maps the id of each session that was open at the last upgrade to the machine's version
+        before that upgrade. It is used only to warn that a client with old code still sends
+        commands.
         """
         for session_id, sequence, index, outcome, value in fields[4]:
             self._remember(session_id, sequence, ApplyResult(index, Outcome(outcome), value))
 
     def pack(self) -> bytes:
-        """Return the table in its stored form; empty bytes unless `is_used` is set."""
+        """Encode the table for storage; return empty bytes if the log has never needed sessions."""
         if not self.is_used:
             return b""
         sessions = [(session_id, *row) for session_id, row in self._sessions.items()]
@@ -141,20 +150,28 @@ class SessionTable:
             self.strict_version = ""
 
     def has_not_run(self, command: bytes) -> bool:
-        """Tell whether a command is a session request, or is new to a session that is open."""
+        """Tell whether a command has certainly not been executed yet.
+
+        That is certain for a session request, and for an envelope whose sequence number is higher
+        than any that its open session has run.
+        """
         if type(command) is not Envelope:
             return False
         session_id, sequence, _ = command.unwrap()
         return not sequence or sequence > self._sessions.get(session_id, (sequence, 0))[0]
 
     def inherit_from(self, format: str) -> None:
-        """Note that the sessions which are open now were opened for an earlier version."""
+        """At an upgrade, remember that the open sessions belong to the previous version, `format`.
+
+        `earlier_sender` uses this to notice clients that still run the old code.
+        """
         self._inherited = dict.fromkeys(self._sessions, format)
 
     def earlier_sender(self, verdicts: list[Verdict]) -> str | None:
-        """Return the earlier version if a session that was opened under it has just run a command.
+        """Detect a command from a session that was opened before the last upgrade.
 
-        After it has returned a version, this returns None until the next `inherit_from`.
+        If `verdicts` has such a command, return the version from before the upgrade, for a warning.
+        Otherwise return None. A version is returned only once for each upgrade.
         """
         for _, session_id, _, kind in verdicts if self._inherited else ():
             if kind == "first" and (format := self._inherited.get(session_id)) is not None:

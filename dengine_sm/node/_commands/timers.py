@@ -22,7 +22,11 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 async def tick(applier: Applier, propose: Propose) -> None:
-    """Propose empty commands until all that was due at the time of the first one is applied."""
+    """Make the machine process everything that is due by now, such as timers and expired keys.
+
+    A machine sees time pass only through log entries, and may do a limited amount of such work for
+    each. So this proposes empty commands until nothing is left that was due at the first of them.
+    """
     await propose([b""])
     until_ms = applier.times[1]
     while applier.next_deadline() <= until_ms:
@@ -30,7 +34,11 @@ async def tick(applier: Applier, propose: Propose) -> None:
 
 
 async def _heartbeat(applier: Applier, propose: Propose) -> None:
-    """Record the time in an empty entry, and tell the backup that it need not ship it at once."""
+    """Append an empty entry, so that the log records the present time.
+
+    The entry's index is added to `applier.heartbeats`. That tells the continuous backup that the
+    entry has no data, and need not be uploaded at once.
+    """
     # The index joins `heartbeats` before the entry is proposed, because the backup's thread may see
     # the entry before this task resumes.
     index, earlier = applier.applied.index + 1, applier.heartbeats

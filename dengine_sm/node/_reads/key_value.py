@@ -36,8 +36,9 @@ class KeyValueMethods:
     ) -> Callable[[bytes], bytes | None] | None:
         """Return a function that reads one value without waiting; None if a read must wait.
 
-        A read must also wait for a thread, unless the machine declares `has_fast_get`. The function
-        is for use at once. When it raises `CorruptionError`, `read` repairs the state.
+        A linearizable read on a shared log must wait. So must any read of a machine that does not
+        declare `has_fast_get`, because it runs in a thread. Use the returned function at once, and
+        do not keep it. If it raises `CorruptionError`, call `read`, which repairs the state.
         """
         can = self._core.manager.can
         if can is None or (self._core.shared is not None and consistency is _LINEARIZABLE):
@@ -153,7 +154,10 @@ class KeyValueMethods:
     def entry_at_once(
         self, key: bytes, consistency: ReadConsistency = _LINEARIZABLE
     ) -> tuple[int, kv.KeyValue | None] | None:
-        """Return the store's revision and one key without waiting; None if `range` has to."""
+        """Return the store's revision and one key, if that is possible without waiting.
+
+        Otherwise the result is None, and the caller has to use `range`.
+        """
         can = self._core.manager.can
         if can is None or (self._core.shared is not None and consistency is _LINEARIZABLE):
             return None

@@ -36,8 +36,9 @@ T = TypeVar("T")
 
 _APPLY_S = 1.0
 _AT_ONCE_S = 0.1
-"""A read that takes longer than this to fail in a thread is not tried on the event loop. It has
-waited for something, and would block the loop.
+"""A read that fails in a thread is tried again on the event loop, because it may work only there,
+as with a `sqlite3` connection. But if the read took longer than this to fail, it is not tried
+again: it has waited for something, and would block the loop.
 """
 
 logger = logging.getLogger("dengine_sm.node")
@@ -98,7 +99,12 @@ def _query_error(error: BaseException) -> QueryError:
 
 
 def _observed(read: Callable[[A], T], argument: A, suspect: Callable[[bool], None]) -> T:
-    """Call `read`; if it fails, tell `suspect` whether running in this thread may be the cause."""
+    """Call `read`; if it fails, report whether it may have failed for being in the wrong thread.
+
+    Some objects, such as a `sqlite3` connection, work only in the thread that has created them. The
+    callback `suspect` gets True if the read has failed quickly, or if its error says "same thread".
+    The error is raised in any case.
+    """
     began_s = time.monotonic()
     try:
         return read(argument)
@@ -134,8 +140,9 @@ class Reads:
         self._manager, self._applier, self._running = manager, applier, running
         self._files, self._shared = manager.abilities.local_files, manager.abilities.shared
         self._unapplied = 0
-        """A synced log index that was not applied in time, as on a full disk. Later queries do not
-        wait for that index again.
+        """The log index for which a query has last waited in vain. Queries wait briefly until all
+        entries on disk are applied, which may not happen on a full disk. Later queries do not wait
+        for this index again.
         """
         self._readers: list[asyncio.Future[None]] = []
         """The futures of the reads that wait for the next barrier. They cannot share a barrier that
@@ -226,7 +233,11 @@ class Reads:
     async def run_queries(
         self, consistency: ReadConsistency, read: Callable[[Capabilities], T]
     ) -> T:
-        """Run `read`, which queries a custom machine, on no older state than past queries saw."""
+        """Run `read`, a function that queries a custom machine, in a thread.
+
+        After a full disk, the reopened state may be older than what earlier queries have seen.
+        Until it has caught up, the read is made linearizable, whatever `consistency` says.
+        """
         if self._has_gone_back():
             consistency = ReadConsistency.LINEARIZABLE
         return await self.run(consistency, read, is_query=True)
@@ -367,7 +378,11 @@ class Reads:
         return any(suspicions)
 
     async def _reach_synced(self) -> None:
-        """Wait for the entries that other processes can already read in the log's files."""
+        """Wait briefly until this node has applied all entries that are synced in its local log.
+
+        Other processes read those entries straight from the log's files. Without this wait, a query
+        here could see an older state than such a process has already seen.
+        """
         synced = 0 if self._files is None else self._files.synced_index
         applied = self._applier.applied.index
         if synced > max(applied, self._unapplied) and not self._manager.is_rebuilding:
@@ -397,7 +412,11 @@ class Reads:
         return await self._queries.run(partial(context.run, contained, read, can))
 
     async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
-        """Call `read` on the local state without a barrier; on the event loop if `is_short`."""
+        """Call `read` on this node's present state, without catching up with the log first.
+
+        If `is_short` says that the read is quick, it runs directly on the event loop. Otherwise it
+        runs in a thread.
+        """
         if is_short and (can := self._manager.can):
             # After these errors, `run` below repairs the state, or reads from its replacement.
             with suppress(CorruptionError, NotRunningError):

@@ -56,10 +56,11 @@ class WatchedQueries:
         self._reads, self._applier, self._running = reads, applier, running
         self._waiting: dict[bytes, set[_Watch]] = {}
         self._asked: dict[bytes, tuple[int, set[_Watch]]] = {}
-        """For each query under way, the applied log index and the waiting watches when it was
-        asked.
+        """The queries that are queued or running. Each has the log index that was applied when it
+        was queued, and the watches that were waiting for it at that moment.
 
-        A watch that comes later may already know a newer state, so it waits for the next answer.
+        Only these watches get the answer. A watch that comes later may already know a newer state,
+        so it waits for the next answer.
         """
         self._due = OrderedDict[bytes, None]()
         self._answered = deque[tuple[bytes, Answer | None]]()
@@ -159,9 +160,11 @@ class WatchedQueries:
         self._timer = asyncio.get_running_loop().call_later(2 * _BATCH_S, self._pass_slow_queries)
 
     def _pass_slow_queries(self) -> None:
-        """Deliver the finished answers and start more batches, to get past a slow query.
+        """Keep a slow query from delaying the other watched queries.
 
-        A timer calls this on the event loop while batches run.
+        Queries run in batches, each in one thread. While batches run, a timer calls this method on
+        the event loop. It delivers the answers that are ready, and starts more batches for the
+        queries that still wait.
         """
         self._deliver()
         # If no query was answered, the number of batches doubles, to get past many slow queries
