@@ -79,8 +79,8 @@ class Dispatcher(LoopThread):
         self._queue, self._limit_s = router.queue, limit_of(router.timeout_s)
         self._deadlines = Deadlines(self._limit_s)
         # The primary worker answers sooner on a connection that carries only queries.
-        path = router.queue.sender.socket_path
-        self._command_socket = SocketPool(path, router.timeout_s, 1)
+        path, self._sender = router.queue.sender.socket_path, router.queue.sender
+        self._command_socket = SocketPool(path, router.timeout_s, self._sender.direct_sockets)
         self.query_sockets = SocketPool(path, router.timeout_s, _QUERY_SOCKETS)
         self.start()
         self.call_soon(router.start)
@@ -91,9 +91,9 @@ class Dispatcher(LoopThread):
         """Commit a command at most once, and block until it has a result."""
         primary = self.worker.own.primary if self.worker else None
         outcome = None
-        # If no other command waits to share a batch, this thread sends the command itself.
-        is_alone = primary and self._queue.is_idle and self._queue.sender.may_send_directly(primary)
-        if is_alone and not call.is_task and (socket := self._command_socket.take()):
+        is_direct = primary and not call.is_task and self._sender.may_send_directly(primary)
+        may_pass = is_direct and (self._sender.direct_sockets > 1 or self._queue.is_idle)
+        if may_pass and (socket := self._command_socket.take()):
             try:
                 outcome = self._queue.send_directly(call, socket)
             finally:

@@ -32,6 +32,11 @@ class Sender(ABC):
     socket_prefix: ClassVar[bytes] = b""
     """The first bytes of a batch on the command socket."""
 
+    direct_sockets = 1
+    """How many blocking callers may use the command socket from their own threads at a time.
+
+    If this is 1, a caller does so only while the queue is idle, and otherwise joins a batch.
+    """
     overlaps_batches = False
     """Whether the next batch is sent while an earlier batch still waits for its outcomes."""
     uses_sessions_here = False

@@ -16,7 +16,7 @@ from dengine_sm._connect.calls.command_socket import (
     framed,
 )
 from dengine_sm.application._hosted.connect.query_thread import QueryThread
-from dengine_sm.application._hosted.connect.sender import MachineSender, Pending, commit_in_parts
+from dengine_sm.application._hosted.connect.sender import MachineSender, Pending
 from dengine_sm.contract import ApplyResult
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
@@ -36,8 +36,8 @@ class CallServer(CommandServer):
         super().connection_lost(exc)
         if self._query is not None:  # its caller has given up
             self._query.cancel()
-        for result in self._pending:  # the commands still run, but asyncio logs no unread error
-            result.cancel()
+        while self._pending:  # the commands still run, but asyncio logs no unread error
+            self._pending.pop().cancel()
         if self._thread is not None:
             self._thread.hang_up()
 
@@ -77,13 +77,18 @@ class CallServer(CommandServer):
 
     def _run(self, command: bytes) -> None:
         self._has_commands, prefix = True, MachineSender.socket_prefix
-        if command.startswith(prefix):
-            self._running = asyncio.create_task(self._commit(decode(command[len(prefix) :])))
-        else:  # a worker up to 0.7.0 sends no batches; it now repeats its command over gRPC
+        if not command.startswith(prefix):
+            # A worker up to 0.7.0 sends no batches. It now repeats its command over gRPC.
             self._write(Answer.NOT_RUN)
+            return
+        self._pending.submit(self._node, decode(command[len(prefix) :]))
+        if self._pending:
+            self._pending[0].add_done_callback(self._answer)
+        else:  # a worker asks for the rest of a batch on a new connection
+            self._answer()
 
-    async def _commit(self, commands: list[bytes]) -> None:
-        self.write_outcomes(await commit_in_parts(self._node, commands, self._pending))
+    def _answer(self, _: object = None) -> None:
+        self.write_outcomes(self._pending.take_ended())
 
 
 def _answer_for(result: ApplyResult | None) -> tuple[Answer, bytes | None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from typing import cast
 
 from dengine_sm._connect.calls.call import Call
@@ -24,10 +25,30 @@ from dengine_sm.node import Node
 from dengine_sm.node._session import NOT_OPENED
 from dengine_sm.server._calls import InvalidRequestError
 
-Pending = deque[asyncio.Future[ApplyResult]]
-"""The futures of submitted commands whose outcomes have not been returned to the sender yet, in the
-order of submission.
-"""
+
+class Pending(deque[asyncio.Future[ApplyResult]]):
+    """The submitted commands of one batch whose outcomes their sender has not got yet, in order."""
+
+    def submit(self, node: Node, commands: Sequence[bytes]) -> None:
+        """Hand commands to the node. An invalid command does not make the others fail."""
+        for command in commands:
+            try:
+                self.append(node.submit(command))
+            except Exception as exc:
+                self.append(refused := asyncio.Future[ApplyResult]())
+                refused.set_exception(exc)
+
+    def take_ended(self) -> Outcomes:
+        """Remove the commands before the first one that still runs, and return their outcomes."""
+        outcomes: list[ApplyResult | Exception] = []
+        while self and self[0].done():
+            try:
+                outcomes.append(self.popleft().result())
+            except TypeError as exc:  # the call does not fit the class
+                outcomes.append(command_error(InvalidRequestError(str(exc))))
+            except Exception as exc:
+                outcomes.append(command_error(exc))
+        return outcomes
 
 
 class MachineSender(Sender):
@@ -40,6 +61,8 @@ class MachineSender(Sender):
     no batches, therefore answers that nothing has run. The commands then go to that worker over
     gRPC.
     """
+
+    direct_sockets = 32
 
     def __init__(self, client: Client, election: ElectionLoop | None) -> None:
         super().__init__(client, election)
@@ -89,32 +112,12 @@ class MachineSender(Sender):
             for one in outcomes
         ]
 
-    def commit_here(self, node: Node, commands: Sequence[bytes]) -> Awaitable[Outcomes]:
+    async def commit_here(self, node: Node, commands: Sequence[bytes]) -> Outcomes:
         """Commit commands on the node in this process; return their outcomes as `send` does."""
-        return commit_in_parts(node, commands, self._pending)
+        self._pending.submit(node, commands)
+        with suppress(Exception):  # `take_ended` reads the error
+            await self._pending[0]
+        return self._pending.take_ended()
 
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
         return send_keyed(self.client, command)
-
-
-async def commit_in_parts(node: Node, commands: Sequence[bytes], pending: Pending) -> Outcomes:
-    """Submit commands, wait for the oldest pending one, and return the outcomes known by then.
-
-    The outcomes are in order. The remaining commands stay in `pending`; call this again with no
-    commands to get their outcomes. An invalid command does not make the others fail.
-    """
-    for command in commands:
-        try:
-            pending.append(node.submit(command))
-        except Exception as exc:
-            pending.append(refused := asyncio.Future[ApplyResult]())
-            refused.set_exception(exc)
-    outcomes: list[ApplyResult | Exception] = []
-    while pending and (pending[0].done() or not outcomes):
-        try:
-            outcomes.append(await pending.popleft())
-        except TypeError as exc:  # the call does not fit the class
-            outcomes.append(command_error(InvalidRequestError(str(exc))))
-        except Exception as exc:
-            outcomes.append(command_error(exc))
-    return outcomes
