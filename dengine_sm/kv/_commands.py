@@ -520,7 +520,7 @@ def is_in_range(key: bytes, start: bytes, end: bytes) -> bool:
 
 @attrs.define
 class PlainPuts:
-    """The keys and values of the puts without options in a list of commands, by position."""
+    """The key and value of each put without options, by its place in a list of commands."""
 
     keys: list[Any]
     """The key of each command; None for a command that is no put without options."""

@@ -40,7 +40,7 @@ class Router:
         self.client, self.election, self.worker = sender.client, sender.election, sender.worker
         self.timeout_s, self.queue = sender.timeout_s, CommandQueue(sender)
         self._reads = 0
-        """The number of calls that are in `retry`."""
+        """The number of queries and status calls that `retry` is trying at present."""
         self._is_closing = False
         self._electing: asyncio.Task[None] | None = None
 

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from dengine_sm.application._types.sort_keys import TUPLE, Parsed, joined, parse, sort_key
 
 Spans: TypeAlias = Sequence[tuple[bytes, bytes]]
-"""Ascending, disjoint intervals `[start, stop)` of entries."""
+"""Ascending, disjoint intervals `[start, stop)` of the keys in an index or a table."""
 
 END = b"\xff"
 """A byte that sorts after every sort key, and after every part of a sort key."""

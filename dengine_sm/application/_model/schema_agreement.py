@@ -99,7 +99,7 @@ def announce(rows: Overlay, own: Offer, node: str, elapsed_ms: int) -> None:
 
 
 def withdraw(rows: Overlay, names: Collection[str]) -> None:
-    """Remove the offers of nodes that have stopped."""
+    """Delete what the named nodes, which have stopped, have told the cluster about their code."""
     nodes = layout.read(rows, NODES, {})
     if any(name in nodes for name in names):
         rows.update({NODES: encode({k: one for k, one in nodes.items() if k not in names})})

@@ -515,7 +515,7 @@ class Tasks:
         return chain(self.failing.items(), self.new.items())
 
     def keys_of(self, ids: Iterable[str]) -> dict[str, Any]:
-        """Find tasks by their ids."""
+        """Return the key under which each task is stored, by the task's id."""
         wanted = {*ids}
         found = ((stored[0], key) for key, stored in self.items() if stored[0] in wanted)
         return dict(islice(found, len(wanted)))

@@ -66,7 +66,7 @@ class Remedy:
             self._log(is_answered=None)
 
     async def report_after_search(self) -> None:
-        """Find out whether another host has answered the failed command, and then log the advice.
+        """Find out whether another host has applied the failed command; then log how to go on.
 
         The search reads the shared log, so the node calls this method before it closes that log.
         """

@@ -121,7 +121,7 @@ class Reads:
     Args:
         manager: has the machine.
         applier: applies the log to the machine.
-        running: returns what the machine offers, or raises `NotRunningError`.
+        running: returns the running machine with its optional methods, or raises `NotRunningError`.
         clock: tells the log's time.
     """
 

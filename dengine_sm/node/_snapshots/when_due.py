@@ -80,7 +80,9 @@ class Reason(Enum):
     node takes the snapshot only if no other host proves to be alive.
     """
     DIFFERING_ANSWERS = auto()
-    """The last host stops after hosts have answered differently, so the snapshot may be wrong."""
+    """The last host stops after hosts have answered differently. The newest snapshot may be from a
+    wrong host, so this host replaces it with its own state.
+    """
 
 
 class Serving(NamedTuple):
