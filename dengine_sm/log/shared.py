@@ -71,7 +71,8 @@ class SharedLog:
     _loss_error = DataLossError
 
     def __init__(self, directory: Path, store: LogStore, *, timeout_s: float = 30.0) -> None:
-        self.store, LOGS_BY_STORE[id(store)] = store, self
+        self.store = store
+        LOGS_BY_STORE[id(store)] = self
         self.count_retained: Callable[[Sequence[int]], int] = lambda _: 2
         """Returns how many snapshots to keep, given their times, the newest first; the node sets
         it.
