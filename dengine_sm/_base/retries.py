@@ -39,13 +39,18 @@ class Backoff:
 
     def next_s(self) -> float:
         """Return the length of the next pause, without jitter."""
-        return min(self._first_s * (1 << min(self.failures, 32)), self._longest_s)
+        return doubled_s(self._first_s, self.failures, self._longest_s)
 
     async def pause(self, at_most_s: float = math.inf, wake: asyncio.Event | None = None) -> None:
         """Count a failure, and wait for the next attempt, or until `wake` is set."""
         seconds = min(self.next_s(), at_most_s)
         self.failures += 1
         await sleep(random.uniform(0, seconds) if self._jitter else seconds, wake)  # noqa: S311
+
+
+def doubled_s(first_s: float, times: int, longest_s: float) -> float:
+    """Return the pause `first_s` after it has doubled `times` times, but at most `longest_s`."""
+    return min(first_s * (1 << min(times, 32)), longest_s)
 
 
 async def sleep(seconds: float | None, wake: asyncio.Event | None) -> None:

@@ -22,7 +22,7 @@ from typing import Any
 
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.loop_guard import cancel_all
-from dengine_sm._base.retries import sleep
+from dengine_sm._base.retries import doubled_s, sleep
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
 from dengine_sm._connect.calls.errors import TEMPORARY, closed, failure
@@ -33,6 +33,7 @@ from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log._envelopes import SEQUENCE_PASSED, SESSION_UNKNOWN
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
+from dengine_sm.node._commands.proposer import MAX_BATCH_BYTES
 from dengine_sm.node._commands.session_table import RESULT_LOST, Refusal
 from dengine_sm.node._session import (
     PURGED_IN_FLIGHT,
@@ -43,7 +44,6 @@ from dengine_sm.node._session import (
 )
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
-_MAX_BATCH_BYTES = 1 << 20
 _MOST_OVERLAPPING = 64
 _GATHER_S = 0.002
 """The longest pause after a batch of several commands. Their callers are likely to call again at
@@ -182,7 +182,7 @@ class CommandQueue:
         with self._lock:
             for call in [*islice(self._waiting, MAX_BATCH_COMMANDS)]:
                 size_bytes += len(call.command)
-                is_full = size_bytes > _MAX_BATCH_BYTES  # a large command is refused alone
+                is_full = size_bytes > MAX_BATCH_BYTES  # a large command is refused alone
                 if calls and (is_full or call.may_have_run != calls[0].may_have_run):
                     break
                 del self._waiting[call]
@@ -365,4 +365,4 @@ def _resume(arrived: asyncio.Future[None]) -> None:
 
 def _pause_s(failures: int) -> float:
     """Return the pause before the next attempt, which doubles with each failure."""
-    return min(FIRST_PAUSE_S * (1 << min(failures - 1, 32)), LONGEST_PAUSE_S)
+    return doubled_s(FIRST_PAUSE_S, failures - 1, LONGEST_PAUSE_S)

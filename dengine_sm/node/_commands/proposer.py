@@ -19,7 +19,7 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, CommitLog
 
 T = TypeVar("T")
 
-_MAX_BATCH_BYTES = 1 << 20
+MAX_BATCH_BYTES = 1 << 20
 _LARGE_BYTES = 64 << 10
 
 logger = logging.getLogger("dengine_sm.node")
@@ -51,7 +51,7 @@ class Proposer:
 
     def __init__(self, log: CommitLog, is_replaced: Callable[[], bool] = lambda: False) -> None:
         self._log, self._is_replaced = log, is_replaced
-        self._max_bytes = _MAX_BATCH_BYTES
+        self._max_bytes = MAX_BATCH_BYTES
         self.queues = (_Queue(), _Queue())
         """The queue for small commands, and the one for large commands."""
         self._appended: set[Batch] = set()
@@ -168,7 +168,7 @@ class Proposer:
             queue: one of `queues`.
             upgrade: converts commands to their stored form, and returns as many as it was given.
         """
-        self._max_bytes = min(_MAX_BATCH_BYTES, self._log.max_append_bytes)
+        self._max_bytes = min(MAX_BATCH_BYTES, self._log.max_append_bytes)
         while True:
             while queue.waiting:
                 if not self._resumed.is_set():
