@@ -8,6 +8,7 @@ import random
 import signal
 import threading
 import traceback
+import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -221,7 +222,10 @@ class BackupTargetTests(_LifeTests):
         """Use one target before a fork, in the child, and in the parent afterwards."""
         target = opened("shop")
         target.create("before", b"x")
-        if not (child := os.fork()):
+        # Python warns of a fork in a process that has threads, as many targets' libraries do.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            child = os.fork()
+        if not child:
             try:
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)
                 signal.alarm(self.fork_timeout_s)
