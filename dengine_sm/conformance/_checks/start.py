@@ -8,8 +8,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
+
+import attrs
 
 from dengine_sm._base.processes import held_resources
 from dengine_sm._loader.load import declared_survives
@@ -21,9 +24,14 @@ from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.contract import Entry, SnapshotMetadata, Survives
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError, StorageError
 
-_ROUNDS = 50
+_ROUNDS, _MOST_ROUNDS, _INTERVAL = 50, 150, 20
+_MOST_LEAKED = 300
+"""START-2 ends early once the process holds this many more resources of one kind, so that it does
+not run out of descriptors.
+"""
 
 
 class StartChecks(HoldingFixtures):
@@ -54,6 +62,10 @@ class StartChecks(HoldingFixtures):
     def test_start_2_starts_and_stops_leak_nothing(self, trial: Trial) -> None:
         """Start, apply and stop fifty times, some after a failed start; then test neighbours.
 
+        Threads, descriptors, processes and temporary files are counted. While a count rises, the
+        check goes on for up to 150 restarts, because a library's pool may still be filling. A count
+        that then rises with each restart is a leak, and one that rises more slowly gets a warning.
+
         No file may be open after `stop`, even if another thread has read. Filling, resetting,
         rebuilding or destroying one state must leave its running and stopped neighbours unchanged.
         An engine must leak nothing through 1,200 views that are closed in the middle of a scan.
@@ -63,6 +75,7 @@ class StartChecks(HoldingFixtures):
             directory.mkdir()
             held: list[Counter[str]] = []
             refusal = ""
+            case.history = ["repeat: start, apply a chunk, read in another thread, and stop"]
             for call, expected, observed in trial.spawn(_live, directory, case.chunks):
                 if call == "held":
                     held.append(observed)
@@ -75,12 +88,15 @@ class StartChecks(HoldingFixtures):
                     f"if its directory cannot be opened, start raises {refusal}",
                     "raise StorageError, as dengine_sm.files.storage_errors does",
                 )
-            early, middle, end = (held[at] for at in (9, 24, 49))
-            for kind in end:
-                # A leak grows in both intervals, whereas a pool stops growing when it is full.
-                if early[kind] < middle[kind] < end[kind]:
-                    more = end[kind] - middle[kind]
-                    case.expect(f"{kind} after 25 more starts and stops", "no more", f"{more} more")
+            for kind in _rising(held):
+                more, what = held[-1][kind] - held[-2][kind], f"{_INTERVAL} more starts and stops"
+                if more >= _INTERVAL * 0.8:  # other threads may end meanwhile
+                    case.expect(f"{kind} after {what}", "no more", f"{more} more")
+                else:
+                    trial.warn(
+                        f"the process holds {more} more {kind} after {what}",
+                        "release them in stop, unless they belong to a pool that has a limit",
+                    )
         if not trial.is_only_an_engine:
             isolation.machines(trial)
         isolation.engines(trial)
@@ -103,27 +119,38 @@ def _files(directory: Path) -> dict[str, tuple[int, int]]:
     return {path: (one.st_size, one.st_mtime_ns) for path, one in stats.items()}
 
 
+def _rising(held: Sequence[Counter[str]]) -> list[str]:
+    """Return the kinds of resources whose count has risen from each measurement to the next."""
+    return [
+        kind for kind in held[0] if all(one[kind] < later[kind] for one, later in pairwise(held))
+    ]
+
+
 def _live(
     subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
 ) -> Iterator[tuple[str, Any, Any]]:
     """Start and stop a machine many times; yield (what, expected, observed) to compare (START-2).
 
     Two kinds of tuple are no comparisons. ("held", None, counts) has the resources that the process
-    holds after a stop, which show leaks. ("refused", None, text) describes a wrong error from a
-    start that was made to fail; the text is empty if nothing was wrong.
+    holds after every `_INTERVAL` restarts, which show leaks. ("refused", None, text) describes a
+    wrong error from a start that was made to fail; the text is empty if nothing was wrong.
     """
     tempfile.tempdir = str(directory.parent)
     driver = subject.open(directory, start=False)
     machine, reader = driver.machine, ThreadPoolExecutor(1)
-    for number in range(_ROUNDS):
-        if number % 5 == 0:
+    held: list[Counter[str]] = []
+    for number in range(1, _MOST_ROUNDS + 1):
+        # In the additional rounds, a leak in each failed start becomes a leak in each round.
+        if number % 5 == 1 or number > _ROUNDS:
             yield "refused", None, _fail_to_start(driver, directory)
         driver.start()
         applied = driver.last_applied()
-        chunk = next((one for one in chunks if one[0].index == applied.index + 1), None)
-        if chunk is not None:
-            driver.apply(chunk)
-            applied = chunk[-1].log_id
+        # Each round writes, because a machine may start a thread only at its first write.
+        last = chunks[-1][-1]
+        again = [attrs.evolve(last, index=applied.index + 1)]
+        chunk = next((one for one in chunks if one[0].index == applied.index + 1), again)
+        driver.apply(EntryBlock.of(chunk))
+        applied = chunk[-1].log_id
         driver.start()
         yield "last_applied() after a second start()", applied, driver.last_applied()
         reader.submit(driver.state).result()  # a node's threads outlive its machines
@@ -132,7 +159,12 @@ def _live(
         gc.collect()
         yield "files that are open after stop()", [], open_files(directory)
         yield "is_running() after stop()", False, machine.is_running()
-        yield "held", None, _held(directory.parent)
+        if (number - _ROUNDS) % _INTERVAL == 0:
+            held.append(_held(directory.parent))
+            yield "held", None, held[-1]
+            leaked = max((held[-1][kind] - held[0][kind] for kind in _rising(held)), default=0)
+            if number >= _ROUNDS and not 0 < leaked < _MOST_LEAKED:
+                return
 
 
 def _fail_to_start(driver: Any, directory: Path) -> str:
