@@ -1,4 +1,4 @@
-"""The checks of what a custom machine may offer: reproducible snapshots and `get_many`."""
+"""The checks of what a custom machine may offer: reproducible snapshots, and its reads."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from typing import Any
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.observers import observe
+from dengine_sm.conformance._harness.shapes import read
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import Entry
+from dengine_sm.errors import QueryError
 
 _MOST_KEYS = 50
 
@@ -81,28 +83,46 @@ class _Asked:
         return [*map(self.get, keys)]
 
 
+def keys_of(driver: Driver) -> list[bytes]:
+    """Return some keys of a machine: those that its workload reads, and those that it scans."""
+    asked = _Asked(driver.machine)
+    for ask in driver.reads.values():
+        with suppress(Exception):  # the read may need the real machine, and fail on the proxy
+            ask(asked)
+    if driver.has_scan:
+        asked.keys.update(
+            (key, None) for key, _ in read(driver.machine, "scan_prefix", b"").entries
+        )
+    return [*asked.keys][:_MOST_KEYS]
+
+
+def expect_bytes(trial: Trial, method: str) -> None:
+    """Test the type of each answer of `get` or `handle_query`, in an empty and a filled state."""
+    with trial.case(trial.sample(60)) as case:
+        driver = case.open()
+        for chunks in (), case.chunks:
+            driver.apply_all(chunks)
+            for argument in keys_of(driver) if method == "get" else trial.workload.queries:
+                driver.note(f"{method}({argument!r})")
+                with suppress(QueryError):
+                    read(driver.machine, method, argument)
+
+
 def several_keys(trial: Trial) -> None:
     """Compare `get_many` with `get` after each chunk, and from threads while chunks are applied."""
     with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
         driver = case.open()
-        machine, asked = driver.machine, _Asked(driver.machine)
         driver.apply_all(case.chunks)
-        for read in driver.reads.values():
-            with suppress(Exception):  # the read may need the real machine, and fail on the proxy
-                read(asked)
-        if driver.has_scan:
-            asked.keys.update((key, None) for key, _ in machine.scan_prefix(b"").entries)
-        found = [*asked.keys][:_MOST_KEYS]
+        found = keys_of(driver)
         keys = [*reversed(found), b"no such key", *found]
-        case.expect("get_many([])", [], [*machine.get_many([])])
+        case.expect("get_many([])", [], [*read(driver.machine, "get_many", [])])
         driver, states = case.open(), []
         for chunk in ((), *case.chunks):
             if chunk:
                 driver.apply(chunk)
             states.append([*map(driver.machine.get, keys)])
-            case.expect_agreement(
-                "get_many(), compared with get()", states[-1], [*driver.machine.get_many(keys)]
-            )
+            values = [*read(driver.machine, "get_many", keys)]
+            case.expect_agreement("get_many(), compared with get()", states[-1], values)
         for seen in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):
             if seen.error or seen.value not in states:
                 expected = "the values at the end of one chunk"

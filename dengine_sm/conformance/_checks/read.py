@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import accumulate, compress, product
 
 from dengine_sm._base.signatures import offered
@@ -13,6 +14,7 @@ from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._faults import damage
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.observers import expect_whole_chunks, observe
+from dengine_sm.conformance._harness.shapes import read
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
 from dengine_sm.conformance._harness.subject import query_reads
 from dengine_sm.conformance._harness.trial import Trial, check
@@ -79,7 +81,7 @@ class ReadChecks:
         def run(case: Case) -> None:
             driver = case.open()
             driver.apply_all(case.chunks)
-            scan = driver.machine.scan_prefix
+            scan = partial(read, driver.machine, "scan_prefix")
             everything = scan(b"").entries
             for prefix, start_after, limit, max_bytes in ranges:
                 is_later = [start_after is None or key > start_after for key, _ in everything]
@@ -112,6 +114,7 @@ class ReadChecks:
             return
         if not trial.is_key_value:
             if not trial.logs_effects:
+                optional_methods.expect_bytes(trial, "get")
                 queries.attack(trial, "key")
             elif not trial.has_engine:
                 not_bound("the machine is not key-value")
@@ -168,6 +171,7 @@ class ReadChecks:
             if offered(trial.unstarted, SupportsQueries) is None:
                 not_bound("the machine has no handle_query")
             not_tested("the workload has no queries", "give Workload.queries")
+        optional_methods.expect_bytes(trial, "handle_query")
         trial.explore(queries.change_nothing)
         if not trial.findings:  # a finding from a short history is easier to understand
             queries.warn_of_clocks(trial)

@@ -16,6 +16,7 @@ from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._harness.findings import require
 from dengine_sm.conformance._harness.observers import in_threads, stumbling
+from dengine_sm.conformance._harness.shapes import OF_ENGINES
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
@@ -82,7 +83,13 @@ def _fails(trial: Trial, run: Scenario, shorten: Callable[[list[str]], list[str]
                 raise
             place = raised_at(exc) or defined_at(*engine.called)
             call = case.history[-1].partition("(")[0]
-            case.add(f"{call} fails", "no exception", f"{type(exc).__name__}: {exc}{place}")
+            observed = f"{type(exc).__name__}: {exc}{place}"
+            # If no line of the plugin has raised, the kit could not use the result of a read.
+            is_unusable = isinstance(exc, TypeError | ValueError) and not raised_at(exc)
+            if is_unusable and (advice := OF_ENGINES.get(engine.called[1])):
+                case.add(f"what {call}() returns", advice, observed)
+            else:
+                case.add(f"{call} fails", "no exception", observed)
     return bool(case.findings)
 
 

@@ -11,6 +11,7 @@ calendar.py     the wall-clock times of entries
 tally.py        counts what a run has exercised
 subject.py      the state machine under test
 driver.py       blocking calls to a machine
+shapes.py       the types that a plugin's methods must return
 replicas.py     machines that restart or install snapshots, beside a machine that does not
 observers.py    threads that read while entries are applied
 effect_log.py   turns commands into log entries, for a machine that logs effects

@@ -20,6 +20,7 @@ from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.effect_log import EffectLog
 from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown_apart
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._harness.shapes import ShapeError
 from dengine_sm.conformance.workload import Model
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
@@ -129,7 +130,7 @@ class Case:
         self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
     ) -> bool:
         if isinstance(error, MismatchError):
-            self.add(*error.args)
+            self.add(*error.args, clause=error.clause if isinstance(error, ShapeError) else "")
         elif isinstance(error, Exception):
             call = next((line for line in reversed(self.history) if line[0] != " "), "the machine")
             is_elsewhere = isinstance(error, ProcessFailedError)
@@ -231,8 +232,16 @@ class Case:
     def _reference(self) -> Callable[[], Model] | None:
         return None if self.trial.logs_effects else self.trial.workload.model
 
-    def add(self, what: str, expected: str, observed: str, *, has_reference: bool = True) -> None:
-        """Note a finding, with the calls that led to it."""
+    def add(
+        self,
+        what: str,
+        expected: str,
+        observed: str,
+        *,
+        has_reference: bool = True,
+        clause: str = "",
+    ) -> None:
+        """Note a finding, with the calls that led to it; the arguments are those of `Finding`."""
         if len(self.findings) < _MOST_FINDINGS and all(one.what != what for one in self.findings):
             calls = [line for line in self.history if isinstance(line, ChunkCall)]
             entries = {entry.index: entry for call in calls for entry in call.entries}
@@ -243,7 +252,9 @@ class Case:
             steps = [entries[index] for index in sorted(entries)] if 1 in entries else self.log
             history = tuple(spelled_out(lines, self.describe))
             self.findings.append(
-                Finding(what, expected, observed, history, has_reference, steps=steps)
+                Finding(
+                    what, expected, observed, history, has_reference, clause=clause, steps=steps
+                )
             )
 
     def expect(self, what: str, expected: Any, observed: Any) -> None:

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import awaited
-from dengine_sm._loader.source import install_into
+from dengine_sm._loader.source import as_machine_sees
+from dengine_sm._loader.structure import check_can_install
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._harness.calls import ChunkCall
+from dengine_sm.conformance._harness.shapes import (
+    coroutine_of,
+    read,
+    refuse_coroutine,
+    results_of,
+    returned,
+)
 from dengine_sm.contract import (
     ApplyResult,
     BaseStateMachine,
@@ -50,12 +58,14 @@ class Driver:
 
     def __init__(self, machine: StateMachine, reads: Reads) -> None:
         self.machine: Any = machine
-        self.reads = {"len()": lambda machine: machine.len(), **reads}
+        self.reads = {"len()": lambda machine: read(machine, "len"), **reads}
         # A node uses `next_deadline` even without the rest of `SupportsDeadlines`.
         self.has_deadlines = hasattr(machine, "next_deadline")
         self.has_scan = offered(machine, SupportsScan) is not None
         if self.has_scan:
-            self.reads["scan_prefix(b'')"] = lambda machine: machine.scan_prefix(b"").entries
+            self.reads["scan_prefix(b'')"] = lambda machine: (
+                read(machine, "scan_prefix", b"").entries
+            )
         if hasattr(machine, "events"):
             self.reads["range()"] = lambda machine: machine.range(Range(b"", b"\0")).entries
             self.reads["events()"] = lambda machine: machine.events(0)
@@ -66,7 +76,7 @@ class Driver:
         self.has_four_methods = isinstance(machine, Adapter)
         self._runner = asyncio.Runner()
 
-    def run(self, call: Coroutine[Any, Any, Result]) -> Result:
+    def run(self, call: Awaitable[Result]) -> Result:
         """Run a coroutine in the event loop of this machine."""
         # `Runner.run` is avoided, because setting up its handler for Ctrl-C takes longer than most
         # calls.
@@ -106,7 +116,8 @@ class Driver:
         if getattr(method, "__func__", None) is Adapter.apply_chunk:
             runner = method.__self__.runner  # a turn of the event loop costs more than `apply`
             return list(runner.thread.call(lambda: runner.apply_all(entries)))
-        return list(self.run(method(entries)))
+        results = self.run(coroutine_of(self.machine, "apply_chunk", entries))
+        return results_of(self.machine, entries, results)
 
     def apply_all(self, chunks: Iterable[Sequence[Entry]]) -> list[ApplyResult]:
         """Apply chunks one after the other, and return the results of all their entries."""
@@ -117,7 +128,7 @@ class Driver:
         self.note(f"{name}()")
         method = getattr(self.machine, name)
         if name == "flush_async":
-            self.run(method())
+            self.run(coroutine_of(self.machine, name))
         elif name == "persist_last_applied":
             method(self.last_applied())
         elif name == "persist_last_snapshot_metadata":
@@ -136,24 +147,25 @@ class Driver:
     def reset(self) -> None:
         """Reset the machine to the empty state."""
         self.note("reset()")
-        self.run(self.machine.reset())
+        self.run(coroutine_of(self.machine, "reset"))
 
     def last_applied(self) -> LogId:
         """Return the id of the last entry applied."""
-        applied: LogId = self.machine.last_applied()
+        applied: LogId = read(self.machine, "last_applied")
         return applied
 
     def is_due(self, elapsed_ms: int) -> bool:
         """Tell whether the machine has a deadline that an entry at `elapsed_ms` would reach."""
-        due_ms = self.machine.next_deadline() if self.has_deadlines else None
+        due_ms = read(self.machine, "next_deadline") if self.has_deadlines else None
         return due_ms is not None and due_ms <= elapsed_ms
 
     def state(self, more: Reads | None = None) -> dict[str, Any]:
         """Return the answer of each read in `self.reads` and in `more`, by the read's name."""
         state = {}
-        for name, read in {**self.reads, **(more or {})}.items():
+        for name, ask in {**self.reads, **(more or {})}.items():
             try:
-                state[name] = read(self.machine)
+                state[name] = ask(self.machine)
+                refuse_coroutine(self.machine, state[name])
             except Exception:
                 # The finding is named after the last line of the history.
                 self.note(f"the read {name}")
@@ -168,9 +180,9 @@ class Driver:
         last, state = None, {}
         with suppress(StorageError):
             last = self.last_applied()
-        for name, read in self.reads.items():
+        for name, ask in self.reads.items():
             with suppress(StorageError):
-                state[name] = read(self.machine)
+                state[name] = ask(self.machine)
         return last, state
 
     def snapshot(
@@ -186,20 +198,23 @@ class Driver:
         last = self.last_applied()
         call = "save(path)" if self.has_four_methods else f"generate_snapshot_data(at {last})"
         self.note(call + " begins" * bool(meanwhile))
-        writing = asyncio.ensure_future(self.machine.generate_snapshot_data(directory, last))
+        method = "generate_snapshot_data"
+        writing = asyncio.ensure_future(coroutine_of(self.machine, method, directory, last))
         # As in a node, the machine gets one turn of the event loop to pin its state.
         await asyncio.sleep(0)
         for chunk in meanwhile:
             self.note_chunk(chunk)
-            await self.machine.apply_chunk(chunk)
+            await coroutine_of(self.machine, "apply_chunk", chunk)
         name = getattr(self.machine, "snapshot_format", "")
-        return SnapshotMetadata(last, await writing, name)
+        return SnapshotMetadata(last, returned(self.machine, method, await writing), name)
 
     def install(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Fill the empty machine from a snapshot."""
         call = f"apply_snapshot_from_file(at {metadata.last_included})"
         self.note("load(path)" if self.has_four_methods else call)
-        self.run(install_into(self.machine, metadata, directory))
+        check_can_install(self.machine)
+        seen = as_machine_sees(metadata)
+        self.run(coroutine_of(self.machine, "apply_snapshot_from_file", seen, directory))
 
     def close(self) -> None:
         """Stop the machine, and the event loop with its threads."""

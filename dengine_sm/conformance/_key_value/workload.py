@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping
 from itertools import product
-from operator import methodcaller
 from typing import TYPE_CHECKING, Any
 
+from dengine_sm.conformance._harness.shapes import read
 from dengine_sm.conformance._key_value.model import KeyValueModel
 from dengine_sm.kv._commands import (
     Change,
@@ -39,7 +39,12 @@ _VALUES = (b"", b"\0", b"1", b"2" * 40)
 
 _EVERYTHING = (b"", b"\0")
 
-READS = {f"get({key!r})": methodcaller("get", key) for key in KEYS}
+
+def _get(key: bytes, machine: object) -> Any:
+    return read(machine, "get", key)
+
+
+READS = {f"get({key!r})": functools.partial(_get, key) for key in KEYS}
 
 
 class _Model(KeyValueModel):
