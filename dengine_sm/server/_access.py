@@ -226,8 +226,10 @@ class Access:
         Each address thus has one place in the queue, and the addresses take turns.
         """
         self._use(Users())
-        self.ssl_context = self._new_context() if settings.tls_cert else None
         self._seen = self._versions()
+        self.ssl_context = self._newest_context = self._new_context() if settings.tls_cert else None
+        if self.ssl_context is not None:
+            self.ssl_context.sni_callback = self._use_newest_context
 
     # Users
 
@@ -268,30 +270,32 @@ class Access:
             )
             if settings.tls_client_ca:
                 context.verify_mode = ssl.CERT_REQUIRED
-            self._load_certificate(context)
+            # Without `password`, OpenSSL would ask on the terminal for an encrypted key's password.
+            context.load_cert_chain(settings.tls_cert, settings.tls_key, password="")
         except OSError as exc:  # also what ssl raises
             told = ", ".join(f"{name} {path!r}" for name, path in files.items())
             raise ConfigError(f"server: cannot use {told}: {exc}") from exc
+        context.set_alpn_protocols(["h2", "http/1.1"])
         return context
 
-    def _load_certificate(self, context: ssl.SSLContext) -> None:
-        # Without `password`, OpenSSL would ask on the terminal for an encrypted key's password.
-        context.load_cert_chain(self._settings.tls_cert, self._settings.tls_key, password="")
+    def _use_newest_context(self, connection: Any, *_: object) -> None:
+        """Switch a new connection to the newest files; a context cannot forget a CA."""
+        connection.context = self._newest_context
 
     def _versions(self) -> list[tuple[int, int]]:
-        """Return the modification time and inode of the certificate and key files.
+        """Return the modification time and inode of the certificate, key and CA files.
 
-        `follow_files` compares them to notice a new certificate.
+        `follow_files` compares them to notice a rotation.
         """
-        versions = []
-        for name in (self._settings.tls_cert, self._settings.tls_key):
+        versions, settings = [], self._settings
+        for name in (settings.tls_cert, settings.tls_key, settings.tls_client_ca):
             with contextlib.suppress(OSError):  # TLS is off, or the file is being replaced
                 found = os.stat(name)
                 versions.append((found.st_mtime_ns, found.st_ino))
         return versions
 
     async def follow_files(self) -> None:
-        """Reload the certificate soon after its files change, until the task is cancelled."""
+        """Reload the TLS files soon after they change, until the task is cancelled."""
         while self.ssl_context is not None:
             await asyncio.sleep(_REFRESH_S)
             versions = self._versions()
@@ -299,11 +303,8 @@ class Access:
                 continue
             self._seen = versions
             try:
-                # Try the files on a new context first, because a failure would leave the context in
-                # use half-changed.
-                self._new_context()
-                self._load_certificate(self.ssl_context)
-            except (ConfigError, OSError) as exc:  # OSError if a file changes right now
+                self._newest_context = self._new_context()
+            except ConfigError as exc:
                 logger.error("%s; what was read before stays in force", exc)
             else:
                 logger.info("the certificate is read again")

@@ -19,6 +19,7 @@ from urllib.request import Request, urlopen
 
 import attrs
 import pytest
+import trustme
 from google.protobuf.message_factory import GetMessageClass
 from support.applications import Inventory, node_of, rows_of
 from support.cli import cli, cli_async
@@ -678,6 +679,28 @@ async def test_a_renewed_certificate_is_used_without_a_restart(
         (tmp_path / "shop.key").replace(tmp_path / "node.key")
         await until_async(lambda: "is read again" in caplog.text)
         assert await asyncio.to_thread(certificate) != before
+
+
+async def test_a_replaced_authority_for_clients_is_used_without_a_restart(
+    node, certificates, tmp_path, caplog, monkeypatch
+):
+    async def get(context):
+        async with Client(server.address, ssl_context=context) as client:
+            return await client.get(b"key")
+
+    monkeypatch.setattr("dengine_sm.server._access._REFRESH_S", 0.01)
+    caplog.set_level("INFO", "dengine_sm.server")
+    shutil.copy(certificates / "ca.crt", ca := tmp_path / "clients.crt")
+    (authority := trustme.CA()).issue_cert("shop").configure_cert(renewed := tls(certificates))
+    async with serve(node, **settings_of(certificates), tls_client_ca=str(ca)) as server:
+        assert await get(tls(certificates, "shop")) is None
+
+        authority.cert_pem.write_to_path(ca)
+        await until_async(lambda: "is read again" in caplog.text)
+
+        assert await get(renewed) is None
+        with pytest.raises(ClientError, match="does the server accept your certificate"):
+            await get(tls(certificates, "shop"))
 
 
 def test_certificates_that_cannot_be_used_are_named(node: Node, certificates: Path) -> None:
