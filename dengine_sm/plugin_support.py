@@ -1,4 +1,4 @@
-"""Helpers that plugins share: deprecation, child processes, retries, and old data.
+"""Helpers that plugins share: deprecation, child processes, retries, logins, and old data.
 
 Every plugin may import this module, so `_compat` is imported only by the calls that need it.
 """
@@ -20,6 +20,7 @@ from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import make_directory, remove_directory
+from dengine_sm.log._logins import LoginBackoff, TlsFiles
 from dengine_sm.log._records import Position
 from dengine_sm.log._retry import InDoubtError, RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
@@ -35,8 +36,10 @@ else:
 __all__ = [
     "InDoubtError",
     "LogMigration",
+    "LoginBackoff",
     "Retired",
     "RetryPolicy",
+    "TlsFiles",
     "old_names",
     "retired",
     "signal_at_parent_death",

@@ -7,13 +7,14 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 
 from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm._base.retries import doubled_s
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, NotRunningError
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._records import Position, RecordDecoder
 from dengine_sm.log._replica_comparison import checksum_to_tell
-from dengine_sm.log._retry import PAUSE_S
+from dengine_sm.log._retry import LONGEST_PAUSE_S, PAUSE_S, is_outage
 from dengine_sm.log._snapshot_manifest import Published
 from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import Committed, PurgedError, SnapshotMark
@@ -48,6 +49,8 @@ class Follower:
         self._is_applying = False
         """Whether the follower waits for its node to apply entries, and so reads nothing."""
         self._logged_divergence, self._reaches_beginning = "", False
+        self._refusals = 0
+        """How many reads in a row the servers have refused."""
 
     async def follow(self, first_index: int) -> AsyncGenerator[Committed | SnapshotMark]:
         """Yield the committed entries and snapshot marks from an index on, until the log closes."""
@@ -62,13 +65,7 @@ class Follower:
         decoder.retention = retention  # the known retention also holds during a rebuild
         client.metadata.advance(place)
         while client.is_open:
-            try:
-                records = await self._read(place)
-            except PurgedError as exc:
-                self.published = await client.manifest.published()
-                if start == self.starts()[0]:
-                    raise DataLossError(f"{exc}, and no published snapshot has them") from exc
-                raise
+            records = await self._read(place, start)
             if records and client.is_open:
                 place = Place(*records[-1][:2])
                 client.metadata.advance(place)
@@ -97,25 +94,26 @@ class Follower:
                 divergence,
             )
 
-    async def _read(self, after: Place) -> Sequence[Record]:
-        """Return the next records; none if the store has no new record soon, or is out of reach."""
+    async def _read(self, after: Place, start: Position) -> Sequence[Record]:
+        """Return the next records; none if the store has no new record soon, or during an outage.
+
+        `start` is the position at which the follower began to read.
+        """
         client = self._client
         began_s, furthest = time.monotonic(), client.metadata.place
-        # A lasting error ends a start, whereas a running node waits until the error is remedied.
-        is_first = not client.has_read
         try:
             records = () if client.loss else await client.read(after)
+        except PurgedError as exc:
+            await self._leave_for_snapshot(exc, start, began_s)
+            return ()
         except DEngineError as exc:
             if not client.is_open:
                 return ()
             if isinstance(exc, DataLossError):
                 raise client.lost(exc) from exc
-            if not isinstance(exc, StoreUnavailableError) or (exc.is_lasting and is_first):
-                raise
-            client.outage.failed("read", began_s, f"{client.store.name}: {exc}")
-            await asyncio.sleep(PAUSE_S)
+            await self._wait_out(exc, began_s)
             return ()
-        client.has_read = True
+        client.has_read, self._refusals = True, 0
         client.outage.succeeded("read")
         for expected, (position, tag, *_) in enumerate(records, after.position + 1):
             if position != expected:
@@ -126,6 +124,29 @@ class Follower:
         if client.loss:
             raise client.loss
         return records
+
+    async def _leave_for_snapshot(self, gap: PurgedError, start: Position, began_s: float) -> None:
+        """Raise `gap`, so that the node installs a newer snapshot; return during an outage."""
+        try:
+            self.published = await self._client.manifest.published()
+        except DEngineError as exc:
+            return await self._wait_out(exc, began_s)
+        if start == self.starts()[0]:
+            raise DataLossError(f"{gap}, and no published snapshot has them") from gap
+        raise gap
+
+    async def _wait_out(self, error: DEngineError, began_s: float) -> None:
+        """Note a failed read and pause, or raise its error if that has to stop the node.
+
+        A refusal ends a start, whereas a node that has read the log waits for the remedy.
+        """
+        client = self._client
+        is_refusal = error.is_lasting or not isinstance(error, StoreUnavailableError)
+        if not is_outage(error) or (is_refusal and not client.has_read):
+            raise error
+        client.outage.failed("read", began_s, f"{client.store.name}: {error}")
+        self._refusals = self._refusals + 1 if is_refusal else 0
+        await asyncio.sleep(doubled_s(PAUSE_S, self._refusals, LONGEST_PAUSE_S))
 
     def starts(self) -> list[Position]:
         """Return the positions at which reading the log can begin, the newest first."""

@@ -9,15 +9,31 @@ from typing import TypeVar
 from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.retries import Backoff
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, NotRunningError
-from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.log.store import MissingLogError, StoreUnavailableError
 
 T = TypeVar("T")
 
 PAUSE_S = 0.05
+LONGEST_PAUSE_S = 1.0
+"""The longest pause of a running node before it repeats a call that the servers have refused."""
 
 
 class InDoubtError(CommitLogError):
     """A call may or may not have been carried out."""
+
+
+class UnreadableError(CommitLogError):
+    """The servers have answered, but with data that this release cannot read."""
+
+
+def is_outage(error: BaseException) -> bool:
+    """Tell whether a running node waits until an error of its log's store has passed.
+
+    This includes lasting errors, because an operator can take every refusal back. It excludes a log
+    that is lost, damaged or not readable.
+    """
+    is_of_data = isinstance(error, MissingLogError | UnreadableError)
+    return isinstance(error, CommitLogError) and not is_of_data
 
 
 class RetryPolicy:

@@ -33,7 +33,7 @@ from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log._records import Position
 from dengine_sm.log._retention import LEAST
-from dengine_sm.log._retry import RetryPolicy
+from dengine_sm.log._retry import RetryPolicy, UnreadableError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import LogStore, StoreFullError
 from dengine_sm.snapshots import receive_files, send_files, sessions_in
@@ -287,7 +287,8 @@ def _unpack(record: bytes) -> list[Published]:
             case [str(format), *rows] if format == _WITH_SESSIONS:
                 fields = rows
             case [str(format), *_]:
-                raise unknown_format("the record of published snapshots", format, "a list")
+                error = unknown_format("the record of published snapshots", format, "a list")
+                raise UnreadableError(*error.args, is_lasting=True)
         return [
             Published(
                 SnapshotMetadata(LogId(*last), *rest), Position(*position), LogId(*origin), *blob
@@ -295,4 +296,4 @@ def _unpack(record: bytes) -> list[Published]:
             for last, rest, position, origin, *blob in fields
         ]
     except (ValueError, TypeError) as exc:
-        raise CommitLogError(f"the record of published snapshots is not readable: {exc}") from exc
+        raise UnreadableError(f"the record of published snapshots is not readable: {exc}") from exc

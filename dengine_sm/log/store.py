@@ -79,7 +79,7 @@ class StoreFullError(CommitLogError):
 
 
 class MissingLogError(CommitLogError):
-    """`open` was given an identity, and there is no log."""
+    """There is no log, although `open` was given an identity, or has found the log before."""
 
 
 class Identity(NamedTuple):
@@ -130,6 +130,8 @@ class LogStore(Protocol):
     All calls come from one event loop. They may overlap and may be cancelled, but there is one
     `append` and one `read` at a time. Each may raise `StoreUnavailableError`, and is then repeated.
     Any other `DEngineError` is final, and from `append` it means that this call stored nothing.
+    A running node outlasts every `CommitLogError` of `read` except `MissingLogError`, and reads
+    again within a second.
 
     A store may also offer `SupportsGroupTrim`, `SupportsOwnLogHint`, `SupportsPeek`,
     `SupportsPlace`, `SupportsSpace` and `dengine_sm.log.contract.SupportsHurry`.

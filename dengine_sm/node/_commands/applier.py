@@ -20,6 +20,7 @@ from dengine_sm.contract import ApplyResult, LogId, Outcome
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
 from dengine_sm.files import has_room, is_full_disk
+from dengine_sm.log._retry import is_outage
 from dengine_sm.log._version_entries import Change, split_by_version
 from dengine_sm.log.contract import Coming, Committed, PurgedError, SnapshotMark
 from dengine_sm.node._commands.proposer import Proposer
@@ -311,9 +312,16 @@ class Applier:
             raise cause
         self._rebuilt_at = self.applied.index
         self._proposer.pause("the state had to be rebuilt")
-        await self._manager.rebuild(
-            str(cause), max(self.applied.index, self._log.last_log_id.index)
-        )
+        reason, until = str(cause), max(self.applied.index, self._log.last_log_id.index)
+        while True:
+            try:
+                await self._manager.rebuild(reason, until)
+                break
+            except CommitLogError as exc:  # the rebuild downloads a shared log's snapshot first
+                if not (is_outage(exc) and self._proposer.is_accepting):
+                    raise
+                reason = f"{cause}; the last attempt has failed: {exc}"
+                await asyncio.sleep(_RETRY_S)
         self._damage = None
 
     async def _reopen(self, cause: StorageError) -> None:

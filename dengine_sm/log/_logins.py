@@ -1,0 +1,104 @@
+"""Helps the store of a shared log to outlast a rotation of its credentials."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+import time
+from pathlib import Path
+
+from dengine_sm._base.retries import doubled_s
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+class LoginBackoff:
+    """Spaces out the logins at one server while it refuses them, from 0.1 s up to 5 s apart.
+
+    Some providers block an address from which many logins fail. Call `check` before each login, and
+    `note` after it.
+    """
+
+    def __init__(self) -> None:
+        self._refusal: Exception | None = None
+        self._due_s, self._repetitions = 0.0, 0
+
+    def check(self) -> None:
+        """Raise the server's latest refusal again, unless it is time for another login."""
+        if self._refusal is None:
+            return
+        if (now_s := time.monotonic()) < self._due_s:
+            raise self._refusal.with_traceback(None)
+        # The next pause begins now, so that concurrent callers do not all log in.
+        self._repetitions += 1
+        self._due_s = now_s + doubled_s(FIRST_PAUSE_S, self._repetitions, LONGEST_PAUSE_S)
+
+    def note(self, refusal: Exception | None) -> None:
+        """Note the server's refusal of a login, or None if it has not refused the login."""
+        if self._refusal is None:
+            self._due_s, self._repetitions = time.monotonic() + FIRST_PAUSE_S, 0
+        self._refusal = refusal
+
+
+class TlsFiles:
+    """The TLS files of a client, which may be replaced while it runs.
+
+    Args:
+        ca: the CA bundle for verifying servers; None for that of the system.
+        cert: the client's certificate, if it has one.
+        key: the certificate's key, unless the certificate's file has it.
+
+    Raises:
+        OSError: the files cannot be used. The message names them.
+    """
+
+    def __init__(self, ca: Path | None, cert: Path | None, key: Path | None) -> None:
+        # Links stay unresolved, because a rotation may point them to new files.
+        self._ca, self._cert, self._key = (one and one.absolute() for one in (ca, cert, key))
+        self._contents, self._problem = self._read(), ""
+        self._context = self._load()
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for a new connection, with what the files contain now.
+
+        While the files cannot be used, as in the middle of a renewal, this logs a warning and
+        returns the previous context.
+        """
+        if (contents := self._read()) != self._contents:
+            try:
+                self._context, self._contents, self._problem = self._load(), contents, ""
+            except OSError as exc:
+                if self._problem != str(exc):
+                    logger.warning("%s; what was read before stays in force", exc)
+                self._problem = str(exc)
+        return self._context
+
+    def _read(self) -> list[bytes | None]:
+        """Return the files' contents. Comparing them costs far less than loading a CA bundle."""
+        system = ssl.get_default_verify_paths().cafile
+        return [_contents(one) for one in (self._ca or system, self._cert, self._key)]
+
+    def _load(self) -> ssl.SSLContext:
+        what = f"tls_ca {str(self._ca)!r}"
+        try:
+            context = ssl.create_default_context(cafile=self._ca)
+            if self._cert:
+                what = f"tls_cert {str(self._cert)!r} or its key"
+                context.load_cert_chain(self._cert, self._key, _refuse_passphrase)
+        except OSError as exc:
+            raise OSError(f"cannot load {what}: {exc}") from exc
+        return context
+
+
+def _contents(path: Path | str | None) -> bytes | None:
+    try:
+        return Path(path).read_bytes() if path and Path(path).is_file() else None
+    except OSError:
+        return None
+
+
+def _refuse_passphrase() -> str:
+    """Raise an error where OpenSSL would ask at the terminal."""
+    raise OSError("the key is encrypted")
