@@ -7,7 +7,7 @@ import contextlib
 import functools
 import ssl
 from collections import deque
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, Self
 from urllib.parse import unquote
 from weakref import WeakSet
@@ -271,14 +271,15 @@ class Channel:
 
     Args:
         address: `HOST:PORT`, or `unix:/PATH`.
-        ssl_context: enables TLS. The channel sets the context's ALPN protocols.
+        ssl_context: enables TLS. A function is called for each new connection, so that it can
+            supply a renewed certificate. The channel sets the context's ALPN protocols.
         limits: what the server may send.
     """
 
     def __init__(
         self,
         address: str,
-        ssl_context: ssl.SSLContext | None = None,
+        ssl_context: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None,
         limits: Limits | None = None,
     ) -> None:
         self.address = address
@@ -291,7 +292,7 @@ class Channel:
         """The current connection, and earlier connections that still carry calls."""
         self._connecting = asyncio.Lock()
         self._is_closed = False
-        if ssl_context is not None:
+        if ssl_context is not None and not callable(ssl_context):
             ssl_context.set_alpn_protocols(["h2"])
 
     async def __aenter__(self) -> Self:
@@ -417,13 +418,15 @@ class Channel:
     async def _new_connection(self) -> ClientConnection:
         host, _, port = self.address.rpartition(":")
         place: dict[str, Any]
+        if callable(context := self._ssl_context):
+            (context := context()).set_alpn_protocols(["h2"])
         if path := _unix.path_in(self.address):
             name = "localhost" if self._ssl_context else None
             place = {"sock": _unix.connect(path), "server_hostname": name}
         else:
             place = {"host": host.strip("[]"), "port": int(port)}
         _, connection = await asyncio.get_running_loop().create_connection(
-            lambda: ClientConnection(self._limits, self._memory), ssl=self._ssl_context, **place
+            lambda: ClientConnection(self._limits, self._memory), ssl=context, **place
         )
         self._connections.add(connection)
         return connection

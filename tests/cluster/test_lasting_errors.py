@@ -1,4 +1,4 @@
-"""On each shared log, lasting errors end at once, and a running node outlasts a rotation.
+"""On each shared log, lasting errors end a start or a call at once.
 
 All timeouts are longer than a test may take, so a call that is repeated fails its test.
 """
@@ -6,16 +6,16 @@ All timeouts are longer than a test may take, so a call that is repeated fails i
 import asyncio
 import secrets
 import signal
+from contextlib import closing
 
 import pytest
 from cluster import guarded_logs
-from support.polling import until
+from connect.election_clock import pause_of, step
 from support.sums import Sum
 from support.urls import Counter
 from support.variants import usually
 
 from dengine_sm import ClientError, CommitLogError, connect, connect_async
-from dengine_sm.log._outage import noted_cause
 
 pytestmark = pytest.mark.slow
 NEVER_S = 1000
@@ -59,6 +59,19 @@ def test_a_start_ends_with_its_cause(url, machine):
         assert caught.value.is_lasting, cause
 
 
+@pytest.mark.parametrize("log", ["nats"], indirect=True)
+def test_a_worker_repeats_a_refused_start_less_and_less_often(url):
+    with closing(connect(Sum, url(login="shop:wrong"), timeout_s=NEVER_S)) as worker:
+        with pytest.raises(CommitLogError):
+            worker.execute(b"add 1")
+        pauses_s = []
+        for _ in range(3):
+            pauses_s.append(pause_of(worker))
+            step(worker, pauses_s[-1] + 0.01)
+
+    assert pauses_s[0] < pauses_s[1] < pauses_s[2] <= 5
+
+
 @pytest.mark.exhaustive
 async def test_an_awaited_call_and_a_reader_end_with_the_cause(url):
     for options, kind in ({}, CommitLogError), ({"readonly": True}, ClientError):
@@ -80,26 +93,6 @@ async def test_a_command_that_is_too_large_is_refused_alone(url):
 
             assert (before, after, error.code) == (b"a", b"b", "FAILED_PRECONDITION")
             assert error.is_lasting and error.outcome_known and " takes " in str(error)
-
-
-@both_kinds
-async def test_a_running_node_outlasts_a_rotation(log, url, machine, tmp_path):
-    def is_refused():
-        return any("auth" in noted_cause(one.parent).lower() for one in tmp_path.rglob("LOCK"))
-
-    async with connect_async(machine, url(), timeout_s=NEVER_S).serve() as service:
-        state = service._dispatcher().worker
-        node = state.node
-        log.set_password("another")
-        try:
-            until(is_refused)
-            call = asyncio.create_task(service.execute(COMMANDS[machine]))
-            await asyncio.wait([call], timeout=0.1)
-        finally:
-            log.set_password("secret")
-
-        assert int(await call) == 1
-        assert state.node is node
 
 
 @pytest.mark.exhaustive

@@ -113,6 +113,10 @@ class ElectionLoop:
         primary worker would have stepped down for nothing.
         """
         self._is_closing = False
+        self._refusals = 0
+        """How often the log has refused a start since the first failed one. Each start logs in at
+        the log's servers, so the pauses grow.
+        """
         self._must_save = False
         """Whether this process has to take the node's last snapshot itself.
 
@@ -258,14 +262,14 @@ class ElectionLoop:
 
     def _fail(self, error: Exception) -> int:
         """Record a failed start, so that calls raise its error; return the next pause in ms."""
-        worker = self.worker
+        worker, is_refused = self.worker, isinstance(error, CommitLogError) and error.is_lasting
+        self._refusals = self._refusals + 1 if is_refused and worker.own.failure else 0
         # Log each failure once, not each attempt. The node has logged a failed command.
         is_abandoned = self._is_closing and isinstance(error, NotRunningError)
         if not (is_abandoned or failed_command(error)) and str(error) != str(worker.own.failure):
             # If `auto_restore` has moved the service to a new instance, each worker of the old
             # instance tries a start when its primary worker stops. That failure is expected, so it
             # is only a warning.
-            is_refused = isinstance(error, CommitLogError) and error.is_lasting
             is_replaced = is_refused and worker.directory.config.backup.auto_restore
             level = logging.WARNING if is_replaced else logging.ERROR
             logger.log(level, "%s: cannot host the node: %s", worker.directory.path, error)
@@ -275,7 +279,7 @@ class ElectionLoop:
         if is_lasting := self.failures.is_lasting(error):
             self.failures.gave_up_ms = worker.clock.boot_ms()
         worker.notify()
-        return _RETRY_MS if is_lasting else _AFTER_FAILURE_MS
+        return _RETRY_MS if is_lasting else _AFTER_FAILURE_MS * min(1 + self._refusals, 5)
 
     # Another process is the primary worker
 

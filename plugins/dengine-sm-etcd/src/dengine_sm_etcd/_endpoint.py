@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-import ssl
 from typing import Any
 
 from dengine_sm.errors import CommitLogError, ConfigError
 from dengine_sm.etcd.messages import SERVICES, pb
 from dengine_sm.log.store import StoreFullError, StoreUnavailableError
+from dengine_sm.plugin_support import LoginBackoff, TlsFiles
 from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
 from dengine_sm_etcd import EtcdLogOptions
 
@@ -20,10 +20,10 @@ _METHODS = {
     if method.name != "RangeStream"  # it takes the request of Range
 }
 _STALE_TOKEN = "invalid auth token", "revision of auth store is old", "user name is empty"
-WRONG_PASSWORD = "authentication failed"  # noqa: S105 - a message
+_WRONG_PASSWORD = "authentication failed"  # noqa: S105 - a message
 _TOO_LARGE = "set log.options.max_request_bytes to the members' --max-request-bytes"
 _ADVICE = {
-    WRONG_PASSWORD: "check log.options.user and password",
+    _WRONG_PASSWORD: "check log.options.user and password",
     "user name is empty": "etcd requires authentication; set log.options.user and password",
     "permission denied": "the user needs a role with readwrite on log.options.prefix",
     "request is too large": _TOO_LARGE,
@@ -49,10 +49,10 @@ class NoSpaceError(StoreFullError):
 class Endpoint:
     """The connection to one member, or to a proxy."""
 
-    def __init__(self, url: str, options: EtcdLogOptions, context: ssl.SSLContext | None) -> None:
+    def __init__(self, url: str, options: EtcdLogOptions, tls: TlsFiles | None) -> None:
         self.address = url.rpartition("://")[2].rstrip("/")
-        self.channel = Channel(self.address, context, _LIMITS)
-        self._options = options
+        self.channel = Channel(self.address, tls.context if tls else None, _LIMITS)
+        self._options, self._logins = options, LoginBackoff()
         self.metadata = {"hasleader": "true"}
         """A member without a leader then refuses at once."""
         self._needs_token = bool(options.user)
@@ -71,14 +71,27 @@ class Endpoint:
 
     async def call(self, request: Any) -> Any:
         """Return the response; get a token first, or a new one if it has expired."""
-        if not self._needs_token:
+        if not self._needs_token and self.channel.is_connected:
             try:
                 return await self._send(request, self.metadata)
             except RpcError as exc:
                 if not (self._options.user and any(one in exc.message for one in _STALE_TOKEN)):
                     raise
-        await self._authenticate()
-        return await self._send(request, self.metadata)
+        return await self._log_in_for(request)
+
+    async def _log_in_for(self, request: Any) -> Any:
+        """Send a request that needs a new connection or token, unless one was just refused."""
+        self._logins.check()
+        try:
+            if self._options.user:
+                await self._authenticate()
+            response = await self._send(request, self.metadata)
+        except RpcError as exc:
+            # A lasting error of the channel is a refused certificate.
+            self._logins.note(exc if exc.is_lasting or _WRONG_PASSWORD in exc.message else None)
+            raise
+        self._logins.note(None)
+        return response
 
     async def open(self, request: Any) -> ClientCall:
         """Start a stream with its first request; the caller cancels it."""
@@ -121,7 +134,7 @@ class Endpoint:
             )
         if self._options.user and any(one in text for one in _STALE_TOKEN):
             return StoreUnavailableError(text, is_in_doubt=False)
-        if WRONG_PASSWORD in text and not self.is_starting:
+        if _WRONG_PASSWORD in text and not self.is_starting:
             return StoreUnavailableError(text, is_in_doubt=False)
         if "permission denied" in text and isinstance(request, pb.CompactionRequest):
             return CommitLogError(f"{text}; {_ONLY_ROOT}", is_lasting=True)
@@ -136,18 +149,9 @@ class Endpoint:
         )
 
 
-def tls_context(options: EtcdLogOptions) -> ssl.SSLContext:
+def tls_files(options: EtcdLogOptions) -> TlsFiles:
     """Load the certificates, or raise `ConfigError`."""
-
-    def refuse_passphrase() -> str:  # else OpenSSL asks at the terminal
-        raise OSError("the key is encrypted")
-
-    what = f"tls_ca {str(options.tls_ca)!r}"
     try:
-        context = ssl.create_default_context(cafile=options.tls_ca)
-        if options.tls_cert:
-            what = f"tls_cert {str(options.tls_cert)!r} or its key"
-            context.load_cert_chain(options.tls_cert, options.tls_key, refuse_passphrase)
+        return TlsFiles(options.tls_ca, options.tls_cert, options.tls_key)
     except OSError as exc:
-        raise ConfigError(f"log.options: cannot load {what}: {exc}") from exc
-    return context
+        raise ConfigError(f"log.options: {exc}") from exc

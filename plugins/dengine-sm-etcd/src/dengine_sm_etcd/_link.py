@@ -22,11 +22,11 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
-from dengine_sm_etcd._endpoint import LEARNER, WRONG_PASSWORD, Endpoint, tls_context
+from dengine_sm_etcd._endpoint import LEARNER, Endpoint, tls_files
 from dengine_sm_etcd._identity import Answer, Home, Survey
 
 _STALL_S = 0.2
-_PROBE_PAUSE_S, _LOGIN_PAUSE_S = 0.03, 0.5
+_PROBE_PAUSE_S = 0.03
 _GRACE_S = 0.5
 """By how much the member in use may answer later than another."""
 _SEARCH_S = 2.0
@@ -47,8 +47,8 @@ class Link:
     """
 
     def __init__(self, options: EtcdLogOptions, head_key: bytes) -> None:
-        context = tls_context(options) if options.uses_tls else None
-        endpoints = [Endpoint(url, options, context) for url in options.endpoints]
+        tls = tls_files(options) if options.uses_tls else None
+        endpoints = [Endpoint(url, options, tls) for url in options.endpoints]
         self._endpoints = {one.address: one for one in endpoints}
         self._head_request = pb.RangeRequest(key=head_key)
         self._home = Home(0, b"")
@@ -250,8 +250,7 @@ class Link:
                     return
                 if outcome.is_lasting:
                     return
-                is_costly = WRONG_PASSWORD in str(outcome)  # the member computes a bcrypt hash
-                await asyncio.sleep(_LOGIN_PAUSE_S if is_costly else _PROBE_PAUSE_S)
+                await asyncio.sleep(_PROBE_PAUSE_S)
 
         pending = {asyncio.create_task(ask(one)) for one in self._endpoints.values()}
         try:

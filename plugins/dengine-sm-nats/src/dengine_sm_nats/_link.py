@@ -9,15 +9,16 @@ import asyncio
 import re
 import ssl
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Any
 
 from nats.aio.client import Client, Srv
 from nats.aio.msg import Msg
-from nats.errors import AuthorizationError
 from nats.errors import Error as NatsError
 from nats.protocol.parser import AWAITING_CONTROL_LINE
+
+from dengine_sm.plugin_support import LoginBackoff, TlsFiles
 
 PING_S = 1.0
 _QUEUED_S = 0.1
@@ -32,12 +33,17 @@ _LOGIN = re.compile(
 )
 _TLS = re.compile("CERTIFICATE|UNKNOWN_CA|WRONG_VERSION_NUMBER")
 _DENIED = re.compile('(?i)permissions violation for (publish|subscription) to "([^"]*)"')
+_HUNG_UP = "a server has ended the login; it may refuse the certificate, or be at max_connections"
 _REFUSALS = 3
 """A server also refuses a login if its authentication service is late."""
 
 
 class DeniedError(NatsError):
     """The user lacks the permission for a request."""
+
+
+class PostponedError(NatsError):
+    """No login was tried, because the server has refused one a moment ago."""
 
 
 class Link(Client):
@@ -56,6 +62,10 @@ class Link(Client):
         """For an answer, by the kind of request."""
         self._refusals: Counter[str] = Counter()
         """How many logins each server has refused."""
+        self._logins = defaultdict[str, LoginBackoff](LoginBackoff)
+        self._refusal = ""
+        """Why a server has refused or ended a login; empty once another login is accepted."""
+        self.tls_files: TlsFiles | None = None
         self._denials: dict[str, str] = {}
         """What the server has said of a subject, until a request has raised it."""
         self._inbox_denial = ""
@@ -75,6 +85,11 @@ class Link(Client):
         """Whether the server is one of several, and so may lag."""
         return bool(self._server_info.get("cluster"))
 
+    @property
+    def ssl_context(self) -> ssl.SSLContext:
+        """The context for a new connection."""
+        return self.tls_files.context() if self.tls_files else super().ssl_context
+
     def is_refused_by_all(self, error: Exception) -> bool:
         """Count a failure to connect; tell whether every server refuses login or certificate."""
         signs = _TLS if isinstance(error, ssl.SSLError) else _LOGIN
@@ -85,21 +100,41 @@ class Link(Client):
         return all(self._refusals[one] >= _REFUSALS for one in given)
 
     async def _process_err(self, err_msg: str) -> None:
-        if _LOGIN.search(err_msg):  # the library would close for good, also during a rotation
-            await self._process_op_err(AuthorizationError())
-            return
-        if denied := _DENIED.search(err_msg.lower()):
+        """Connect again where the library would close for good, as at a new password or limit."""
+        if "permissions violation" not in err_msg.lower():
+            error = NatsError("nats: " + err_msg.strip("'"))
+            self._note_login(error)
+            await self._process_op_err(error)
+        elif denied := _DENIED.search(err_msg.lower()):
             if denied[1] == "publish":
                 self._denials = dict([*self._denials.items(), (denied[2], denied[0])][-100:])
             elif denied[2].startswith("_inbox."):
                 self._inbox_denial = denied[0]
-        await super()._process_err(err_msg)
+
+    async def _process_connect_init(self) -> None:
+        """Log in, and note whether the server has refused."""
+        greeting = self._server_info
+        try:
+            await super()._process_connect_init()
+        except (OSError, NatsError) as exc:
+            is_silent = isinstance(exc, TimeoutError) or self._server_info is greeting
+            self._note_login(None if is_silent else exc)
+            if isinstance(exc, PermissionError):  # the library would never connect again
+                raise ConnectionError(str(exc)) from exc
+            raise
+        # With TLS 1.3, a server that refuses the certificate may only close the connection.
+        self._note_login(None if self.is_connected else ConnectionError())
+
+    def _note_login(self, refusal: Exception | None) -> None:
+        assert self._current_server is not None
+        self._refusal = _HUNG_UP if isinstance(refusal, ConnectionError) else str(refusal or "")
+        logins = self._logins[self._current_server.uri.netloc]
+        logins.note(None if refusal is None else PostponedError())
 
     @property
     def absence(self) -> str:
         """Says that there is no connection, and why the latest attempt has failed."""
-        is_refusal = isinstance(self._err, ssl.SSLError) or _LOGIN.search(str(self._err))
-        return "no server is connected" + (f": {self._err}" if is_refusal else "")
+        return "no server is connected" + (f": {self._refusal}" if self._refusal else "")
 
     async def _send_ping(self, future: asyncio.Future[Any] | None = None) -> None:
         if time.monotonic() < self._active_until_s + PING_S:
@@ -112,7 +147,12 @@ class Link(Client):
 
     async def _connect_to_server(self, s: Srv) -> None:
         self.abort()  # the previous attempt may have timed out in its handshake
-        await super()._connect_to_server(s)
+        (logins := self._logins[s.uri.netloc]).check()
+        try:
+            await super()._connect_to_server(s)
+        except OSError:
+            logins.note(None)  # a server that is down is tried often, so that it is found soon
+            raise
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
         if status == Client.DISCONNECTED:  # an attempt at the first connection has failed
@@ -158,10 +198,21 @@ class Link(Client):
         deadline_s = time.monotonic() + timeout
         while (answer := await self._ask(kind, subject, payload, timeout, headers)) is None:
             if denial := self._denials.pop(subject.lower(), self._inbox_denial):
+                await self._subscribe_again()
                 raise DeniedError(denial)
             if not is_api or ".CONSUMER.CREATE." in kind or time.monotonic() > deadline_s:
                 raise TimeoutError("no server answered")
         return answer
+
+    async def _subscribe_again(self) -> None:
+        """Repeat the subscriptions after a denial, since the server has dropped the denied ones.
+
+        The server ignores those that it still has, and denies the others again if it has to.
+        """
+        if self._inbox_denial and self.is_connected:
+            self._inbox_denial = ""
+            for subscription in [*self._subs.values()]:
+                await self._send_subscribe(subscription)
 
     async def _ask(
         self, kind: str, subject: str, payload: bytes, most_s: float, headers: dict[str, Any] | None

@@ -392,6 +392,8 @@ class NatsStore:
             account = json.loads((await self.servers.client.request("$JS.API.INFO", b"", 1)).data)
             tier = account.get("tiers", {}).get(f"R{self._options.replicas}", account)
             limit = tier.get("limits", {}).get("max_storage", 0)
+            if tier is not account:  # its usage counts all replicas, but its limit only one
+                limit *= self._options.replicas
             spaces.append(Space(tier.get("storage", 0), limit, "max_file of the account"))
         asked = (asyncio.to_thread(monitor, one, "/jsz") for one in addresses)
         for server in await asyncio.gather(*asked):

@@ -19,7 +19,7 @@ from nats.aio.subscription import Subscription
 from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy, Header, StreamInfo
 from nats.js.errors import APIError
 
-from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError
+from dengine_sm.errors import CorruptionError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm_nats._formats import identity_of
@@ -141,9 +141,7 @@ class Reader:
             PurgedError: the next message was purged.
             CorruptionError: no server has the next message.
             DataLossError: the stream was deleted and recreated.
-            CommitLogError: the connection is closed for good, as after other credentials.
         """
-        client = self._servers.client
         try:
             with translated():
                 await self.attach()
@@ -154,9 +152,6 @@ class Reader:
                     self._is_checked = True
                 return await self._receive()
         except StoreUnavailableError as exc:
-            if client.is_closed and not self._is_closed:
-                text = f"the servers have refused this node: {client.last_error or exc}"
-                raise CommitLogError(text) from exc
             level = logging.INFO if self._made_for and self._is_checked else logging.DEBUG
             logger.log(level, "reading on from another consumer: %s", exc)
             self._made_for = None

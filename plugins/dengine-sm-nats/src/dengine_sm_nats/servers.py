@@ -7,8 +7,6 @@ import base64
 import http.client
 import json
 import math
-import os
-import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -25,7 +23,8 @@ from nats.js.errors import APIError, BadRequestError, NoStreamResponseError, Not
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log.store import MissingLogError, StoreFullError, StoreUnavailableError
 from dengine_sm.plugin_support import InDoubtError as InDoubtError
-from dengine_sm.plugin_support import RetryPolicy
+from dengine_sm.plugin_support import RetryPolicy, TlsFiles
+from dengine_sm_nats._creds import CredsFile
 from dengine_sm_nats._formats import (
     CREATED_KEY,
     FORMAT_KEY,
@@ -36,7 +35,7 @@ from dengine_sm_nats._formats import (
     is_from_first_release,
     unknown_format,
 )
-from dengine_sm_nats._link import PING_S, DeniedError, Link
+from dengine_sm_nats._link import PING_S, DeniedError, Link, PostponedError
 from dengine_sm_nats.options import NatsLogOptions, _shown
 
 FAILURES = (NatsError, TimeoutError, OSError)
@@ -124,14 +123,16 @@ class Servers:
             CommitLogError: no server accepts a connection, they are too old, or do not sync.
         """
         options = self._options
-        if options.credentials and not os.access(options.credentials, os.R_OK):
-            text = f"log.options.credentials: cannot read {options.credentials}"
-            raise CommitLogError(text, is_lasting=True)
+        try:
+            creds = CredsFile(options.credentials) if options.credentials else None
+        except NatsError as exc:
+            raise CommitLogError(str(exc), is_lasting=True) from exc
+        self.client.tls_files = tls = _tls_files(options)
         reasons: set[str] = set()
         refused: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         async def note(error: Exception) -> None:
-            if not (connecting.done() or refused.done()):
+            if not (connecting.done() or refused.done() or isinstance(error, PostponedError)):
                 reasons.add(repr(error))
                 if self.client.is_refused_by_all(error):
                     refused.set_result(None)
@@ -150,8 +151,9 @@ class Servers:
                 user=options.user,
                 password=options.password,
                 token=options.token,
-                user_credentials=str(options.credentials) if options.credentials else None,
-                tls=_tls(options),
+                signature_cb=creds.sign if creds else None,
+                user_jwt_cb=creds.jwt if creds else None,
+                tls=tls.context() if tls else None,
             )
         )
         try:
@@ -470,23 +472,15 @@ def _plain(value: object) -> object:
     return getattr(value, "value", value)
 
 
-def _tls(options: NatsLogOptions) -> ssl.SSLContext | None:
+def _tls_files(options: NatsLogOptions) -> TlsFiles | None:
     if options.tls_ca is None and options.tls_cert is None:
         return None
-
-    def refuse_passphrase() -> str:  # else OpenSSL asks at the terminal
-        raise OSError("the key is encrypted")
-
     try:
-        context = ssl.create_default_context(cafile=options.tls_ca)
-        if options.tls_cert is not None:
-            context.load_cert_chain(options.tls_cert, options.tls_key, refuse_passphrase)
+        return TlsFiles(options.tls_ca, options.tls_cert, options.tls_key)
     except OSError as exc:
         files = f"{options.tls_ca}, {options.tls_cert}, {options.tls_key}"
-        raise CommitLogError(
-            f"log.options: the TLS files {files} cannot be used: {exc}", is_lasting=True
-        ) from exc
-    return context
+        text = f"log.options: the TLS files {files} cannot be used: {exc.__cause__}"
+        raise CommitLogError(text, is_lasting=True) from exc
 
 
 def _syncs(page: dict[str, Any]) -> bool | None:

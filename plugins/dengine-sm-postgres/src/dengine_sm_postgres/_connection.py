@@ -26,14 +26,16 @@ from dengine_sm_postgres._dsn import start_connecting
 
 _SOCKET_DIRECTORIES = "/var/run/postgresql", "/run/postgresql", "/tmp", "/private/tmp"  # noqa: S108
 _CONNECT_STATES = {
-    "53300": "too many (clients|connections)|remaining connection slots",
+    "53300": "too many (clients|connections)|remaining connection slots|no more connections",
+    "55000": "not currently accepting connections",
     "3D000": "database .* does not exist",
     "28000": "authentication failed|no password supplied|pg_hba.conf|not permitted to log in"
     "|permission denied for database|does not exist|channel binding|certificate|private key"
-    "|authentication method|server does not support SSL|no such (user|database)",
+    "|authentication method|server does not support SSL|no such (user|database)"
+    "|alert (unknown ca|access denied|decrypt error)",
     "22023": "unrecognized configuration parameter|invalid .*value|cannot be changed",
 }
-"""libpq gives no SQLSTATE for a failed connection. A text that is not listed is retried.
+"""libpq gives no SQLSTATE for a failed connection. A text that is not listed is retried at once.
 
 PgBouncer's "no such database" counts as a refused login: a reload in a failover may omit one.
 """
@@ -280,9 +282,21 @@ def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
     if not os.access(key, os.R_OK) or not key.stat().st_mode & 0o077:
         yield {"sslkey": str(key)}
         return
-    with tempfile.NamedTemporaryFile(buffering=0) as copy:
-        copy.write(key.read_bytes())
-        yield {"sslkey": copy.name}
+    with _private_file() as path:
+        Path(path).write_bytes(key.read_bytes())
+        yield {"sslkey": path}
+
+
+@contextmanager
+def _private_file() -> Iterator[str]:
+    """Yield the path of an empty file; in memory if possible, since a container may lack `/tmp`."""
+    if not (hasattr(os, "memfd_create") and os.access("/proc/self/fd", os.R_OK)):
+        with tempfile.NamedTemporaryFile() as file:
+            yield file.name
+        return
+    with open(os.memfd_create("sslkey"), "rb") as memory:
+        os.fchmod(memory.fileno(), 0o600)
+        yield f"/proc/self/fd/{memory.fileno()}"
 
 
 async def _establish(pending: PGconn | PGcancelConn, poll: Callable[[], int]) -> bool:

@@ -7,6 +7,7 @@ import logging
 import re
 import secrets
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -15,7 +16,8 @@ from weakref import WeakSet
 
 from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.store import StoreFullError, StoreUnavailableError
+from dengine_sm.log.store import MissingLogError, StoreFullError, StoreUnavailableError
+from dengine_sm.plugin_support import LoginBackoff
 from dengine_sm_postgres._connection import Address, Connection, ServerError, addresses_of, connect
 from dengine_sm_postgres._dsn import SETTINGS
 from dengine_sm_postgres._settings import for_session, for_transaction
@@ -27,6 +29,8 @@ _TRANSIENT = ("08", "25006", "25P03", "25P04", "40", "53300", "55P03", "57", "23
 """SQLSTATEs: connection, standby, timeouts, conflict, too many clients, lock, shutdown, a race."""
 _LASTING = ("0A", "22", "28", "3D", "3F", "42", "54", "DS001")
 """SQLSTATEs: feature, value, login, database, schema, permission, limit, an unsafe setting."""
+_MISSING = ("3D000", "3F000", "42P01", "42883")
+"""SQLSTATEs: the database, the schema, a table or a function does not exist."""
 _OF_SETTINGS = ("23505", "25P03", "25P04", "40001", "55P03", "57014")
 """SQLSTATEs that come of an isolation level or a timeout."""
 _OWN: dict[str, type[Exception]] = {"DS002": DataLossError, "DS003": PurgedError}
@@ -57,6 +61,7 @@ The server has no timeout for that state. Their transactions are rolled back, an
 _PROBE_S, _STALLED_S, _IDLE_PROBE_S = 0.1, 0.25, 5.0
 _FIRST_LIMIT_S, _EXAMINED_STALL_S, _REPORTED_STALL_S, _REPORT_AGAIN_S = 5.0, 1.0, 2.0, 60.0
 _CONNECT_S, _FIRST_CONNECT_S, _PROBE_LIMIT_S = 3.0, 10.0, 3.0
+_AFTER_UNKNOWN_S = 0.5
 _CONNECTIONS, _IDLE_CONNECTIONS, _SURPLUS_S = 5, 2, 2.0
 
 logger = logging.getLogger("dengine_sm.log")
@@ -66,6 +71,10 @@ class _DiskFullError(StoreFullError):
     """Deleted rows make room only after a vacuum."""
 
     is_of_records = False
+
+
+class _UnknownError(StoreUnavailableError):
+    """The server has failed in a way that may pass, as when it is out of memory."""
 
 
 class Primary:
@@ -87,13 +96,14 @@ class Primary:
         self.name, self._servers, self._listen = "", servers, listen
         self._timelines: dict[int, int] = {}
         """The highest of each system. pg_upgrade makes a new system, which begins with 1."""
-        self._system = 0
+        self._system, self.has_found_log = 0, False
         self.stall = ""
         """Why commits stall, if a probe has seen them wait for a standby; a caller resets it."""
         self._problems: dict[str, dict[Address, Exception | None]] = {one: {} for one in servers}
         """What the last probe of each address has found; None before the first."""
         self._addresses: dict[str, Address] = {}
         """Where a name last led to the primary. Its other addresses may be dead, or standbys."""
+        self._logins = defaultdict[tuple[str, Address], LoginBackoff](LoginBackoff)
         self._was_writable = False
         """Whether any server has let this role write. If so, one that does not was fenced."""
         self._unasked = set(servers)
@@ -184,6 +194,18 @@ class Primary:
         return self._listen is not None and name not in self._pooled
 
     async def _connect(self, name: str, address: Address | None = None) -> Connection:
+        """Connect, unless the server has refused a login a moment ago."""
+        address = address or self._addresses[name]
+        (logins := self._logins[name, address]).check()
+        try:
+            connection = await self._reach(name, address)
+        except _FAILURES as exc:
+            logins.note(exc if isinstance(exc, ServerError) else None)
+            raise
+        logins.note(None)
+        return connection
+
+    async def _reach(self, name: str, address: Address) -> Connection:
         """Connect. While the first attempt has no answer, make a new one beside it now and then.
 
         The first may be only slow. But if its packets were dropped, TCP's back-off would keep it
@@ -200,8 +222,7 @@ class Primary:
             while (left_s := began_s + limit_s - time.monotonic()) > 0:
                 if len(attempts) > 1:
                     self._abandon(attempts.pop())
-                located = server | (address or self._addresses[name])._asdict()
-                attempts.append(asyncio.create_task(connect(located)))
+                attempts.append(asyncio.create_task(connect(server | address._asdict())))
                 wait_s = usual_s if left_s > usual_s + 1 else left_s + 0.01
                 done, _ = await asyncio.wait(
                     attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
@@ -338,7 +359,7 @@ class Primary:
         try:
             return int((await _ask(connection, sql))[0][0])
         except ServerError as exc:
-            if not _is_final(exc):
+            if exc.sqlstate.startswith(_TRANSIENT):
                 raise
             if len(self._servers) > 1:
                 self._report(f"{name}: {exc}; nodes may not tell which of two primaries is newer")
@@ -383,7 +404,7 @@ class Primary:
             self._pooled.add(name)
             await _ask(listener, f"UNLISTEN {channel}")
         except ServerError as exc:
-            if not _is_final(exc):
+            if exc.sqlstate.startswith(_TRANSIENT):
                 raise
             self._report(f"{name} has no notifications, so this node polls every 0.1 s: {exc}")
             self._listen = None
@@ -401,16 +422,20 @@ class Primary:
         text = "no primary: " + "; ".join(map(self._explain, self._servers))
         refusals = [[*filter(self._is_refusal, one.values())] for one in self._problems.values()]
         if all(refusals):
-            raise CommitLogError(text, is_lasting=all(_is_lasting(one[0]) for one in refusals))
+            raise self._refusal(text, [one[0] for one in refusals])
         raise StoreUnavailableError(text, is_in_doubt=False)
 
     def _is_refusal(self, error: Exception | None) -> bool:
-        return _is_final(error) and not self._may_be_rotation(error)
+        return _is_lasting(error) and not self._may_be_rotation(error)
+
+    def _refusal(self, text: str, errors: list[Exception | None]) -> CommitLogError:
+        """Return the error for lasting refusals. It stops a running node if the log is gone."""
+        is_gone = self.has_found_log and all(_state(one) in _MISSING for one in errors)
+        return (MissingLogError if is_gone else CommitLogError)(text, is_lasting=True)
 
     def _may_be_rotation(self, error: Exception | None) -> bool:
         """Tell whether a login that has worked is refused; libpq reads its files at each try."""
-        is_login = isinstance(error, ServerError) and error.sqlstate.startswith("28")
-        return is_login and bool(self._addresses)
+        return _state(error).startswith("28") and bool(self._addresses)
 
     def _explain(self, name: str) -> str:
         """Tell why a name leads to no primary; by address, if the reasons differ."""
@@ -423,8 +448,12 @@ class Primary:
         """Run a statement as a transaction, and return its rows once it is committed."""
         if not self.name:
             await self._wait()
-        async with self._slots:
-            return await self._attempt(sql, arguments)
+        try:
+            async with self._slots:
+                return await self._attempt(sql, arguments)
+        except _UnknownError:
+            await asyncio.sleep(_AFTER_UNKNOWN_S)  # each repetition costs the server a new session
+            raise
 
     async def _attempt(self, sql: str, arguments: tuple[Any, ...]) -> list[Any]:
         name, connection, began_s = self.name, None, time.monotonic()
@@ -488,7 +517,7 @@ class Primary:
 
     def _failure(self, name: str, error: Exception, *, is_in_doubt: bool) -> Exception:
         """Learn from an error, and return the one for the caller."""
-        text, state = _text(name, error), getattr(error, "sqlstate", "")
+        text, state = _text(name, error), _state(error)
         if state in _OWN:
             return _OWN[state](text)
         if self._may_be_rotation(error):  # the connections that this node has still work
@@ -497,8 +526,10 @@ class Primary:
         if state == "53100":
             advice = "enlarge its disk, or VACUUM the log's tables after history was deleted"
             return _DiskFullError(f"{text}; the database is full: {advice}")
-        if _is_final(error):
-            return CommitLogError(text, is_lasting=_is_lasting(error))
+        if _is_lasting(error):
+            return self._refusal(text, [error])
+        if state and not state.startswith(_TRANSIENT):
+            return _UnknownError(text, is_in_doubt=is_in_doubt)
         self._needs_transactions |= state in _OF_SETTINGS
         if is_reader := state == "25006" and not self._was_writable:
             text += f"; {_READ_ONLY} for this role, which suits only readonly=True"
@@ -540,15 +571,13 @@ async def _ask(connection: Connection, sql: str) -> list[Any]:
         return await connection.fetch(sql)
 
 
-def _is_final(error: BaseException | None) -> bool:
-    if isinstance(error, ServerError):
-        return not error.sqlstate.startswith(_TRANSIENT)
-    return isinstance(error, UnicodeError)  # such as in a host's name
+def _state(error: BaseException | None) -> str:
+    return error.sqlstate if isinstance(error, ServerError) else ""
 
 
-def _is_lasting(final: Exception | None) -> bool:
-    """Tell a refusal from a lack of disk space or memory, which may pass."""
-    return not isinstance(final, ServerError) or final.sqlstate.startswith(_LASTING)
+def _is_lasting(error: BaseException | None) -> bool:
+    """Tell whether a repetition would fail too. An unknown error of the server may pass."""
+    return _state(error).startswith(_LASTING) or isinstance(error, UnicodeError)  # as in a name
 
 
 def _text(name: str, error: BaseException | None) -> str:

@@ -142,6 +142,7 @@ class PostgresStore:
             "WHERE {heard}"
         )
         self._identity: str = row[0]
+        self._connected().has_found_log = True
         return Identity(*row[:2])
 
     async def close(self) -> None:
