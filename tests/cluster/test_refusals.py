@@ -285,10 +285,10 @@ async def test_a_tier_limits_the_bytes_of_one_replica(tmp_path):
 
             async def account():
                 space = await store.measure_space()
-                return space if space.used_bytes >= 3_000_000 and "account" in space.setting else 0
+                return space if space.used_bytes >= 9_000_000 and "account" in space.setting else 0
 
             space = await until_async(account)
-            assert 0.1 <= space.used_bytes / space.limit_bytes < 0.35
+            assert space.limit_bytes == 3 * 10**7
 
 
 async def megabytes(count):
