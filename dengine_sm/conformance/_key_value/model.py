@@ -242,7 +242,7 @@ class KeyValueModel:
         """Expire the overdue leases of the keys in a range, and return the entries that remain."""
         self._ranges += bool(end)
         if self._ranges > _SEARCHED_RANGES:
-            self._expire(self._by_deadline())
+            self._expire(self._due())
         names = sorted(one for one in self.keys if is_in_range(one, key, end)) if end else [key]
         self._expire([self.keys[name].lease for name in names if name in self.keys])
         return [self.keys[name] for name in names if name in self.keys]
@@ -395,12 +395,14 @@ class KeyValueModel:
         Once `_EXPIRE_PER_ENTRY` leases and keys have gone, the other leases wait for a later entry.
         """
         ended = 0
-        for number in self._by_deadline():
+        for number in self._due():
             if ended < _EXPIRE_PER_ENTRY:
                 ended += self._expire([number])
 
-    def _by_deadline(self) -> list[int]:
-        return sorted(self.leases, key=lambda one: (self.leases[one].deadline_ms, one % (1 << 64)))
+    def _due(self) -> list[int]:
+        """Return the leases that are due, the earliest first."""
+        due = (number for number, lease in self.leases.items() if lease.deadline_ms <= self._now)
+        return sorted(due, key=lambda one: (self.leases[one].deadline_ms, one % (1 << 64)))
 
     def _expire(self, numbers: Iterable[int]) -> int:
         """End each of the given leases that is due; return how many leases and keys have gone."""
