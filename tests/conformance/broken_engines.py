@@ -13,13 +13,14 @@ from itertools import islice
 from types import MappingProxyType
 from typing import ClassVar
 
+from conformance import layered
 from conformance.engines import CreatedInSteps, DictEngine, DictView, OnDisk, Paged
 from conformance.machines import JournalEngine
 
 from dengine_sm import Survives
 from dengine_sm.conformance._checks import isolation
 from dengine_sm.conformance._engine import faults as engine_faults
-from dengine_sm.conformance._engine import long_views, operations, shared_readers
+from dengine_sm.conformance._engine import long_views, operations, past, races, shared_readers
 from dengine_sm.conformance._scale import idle_readers
 from dengine_sm.kv import MemoryEngine, state_id
 
@@ -33,14 +34,22 @@ def _hold(trial):
     operations.run_on_engine(trial, lambda _, engine: list(long_views.hold(engine, 1, 2100)))
 
 
-def _run(name):
-    return partial(operations.run_on_engine, run=getattr(operations, name))
+def _run(name, module=operations):
+    return partial(operations.run_on_engine, run=getattr(module, name))
+
+
+def _above_an_old_state(trial):
+    ((rows, writes),) = past.sizes(trial)
+    operations.run_on_engine(trial, partial(past.above_an_old_state, rows=rows, writes=writes))
 
 
 PARTS = {
     "many_writes": ("APPLY-4", _run("many_writes")),
     "large_writes": ("APPLY-4", _run("large_writes")),
     "large_values": ("APPLY-4", _run("large_values")),
+    "old_state": ("APPLY-4", _above_an_old_state),
+    "each_write": ("SNAP-1", _run("each_write_beside_a_view", past)),
+    "paused_calls": ("READ-1", _run("paused_calls", races)),
     "edges": ("READ-3", _run("edges")),
     "ranges": ("READ-2", _run("ranges")),
     "old_views": ("SNAP-1", _run("old_views")),
@@ -56,7 +65,15 @@ PARTS = {
     "held_views": (None, _hold),  # only a test class starts it
 }
 """The parts of the kit that test an engine, each with the clause whose check runs it."""
-BROKEN_ENGINES: dict[type, str] = {}
+BROKEN_ENGINES: dict[type, str] = {
+    layered.DropsDeletionsAboveOldRows: "old_state",
+    layered.CancelsADeletionWithANewerRow: "old_state",
+    layered.DropsEmptyValuesAboveOldRows: "old_state",
+    layered.DropsDeletionsAfterFlushes: "old_state",
+    layered.DeletesInTheSharedBuffer: "each_write",
+    layered.CachesAnAbsentRowLate: "paused_calls",
+    layered.ClearsItsCacheBeforeTheWrite: "paused_calls",
+}
 
 
 def found_by(part):
@@ -426,6 +443,8 @@ class ShowsLargeWritesInParts(DictEngine):
     def open(self):
         super().open()
         self.was_viewed = threading.Event()
+        earlier = set(threading.enumerate())
+        self.new_threads = lambda: set(threading.enumerate()) - earlier
 
     def view(self):
         view = super().view()
@@ -433,12 +452,23 @@ class ShowsLargeWritesInParts(DictEngine):
         return view
 
     def write(self, rows):
-        if len(rows) > self.part_rows and self.rows:
+        if len(rows) > self.part_rows and self.rows and self.new_threads():
             super().write(dict(islice(rows.items(), self.part_rows)))
             for _ in range(2):  # the first view may be older than the part
                 self.was_viewed.clear()
                 self.was_viewed.wait(1)
         super().write(rows)
+
+
+class WritesNotBesideAView(ShowsLargeWritesInParts):
+    """As a database that is locked by its readers, a write fails if a view is opened meanwhile."""
+
+    def write(self, rows):
+        self.was_viewed.clear()
+        if len(rows) > 1 and self.new_threads():
+            self.was_viewed.wait()
+            raise OSError("locked")
+        DictEngine.write(self, rows)
 
 
 @found_by("large_writes")
@@ -799,7 +829,7 @@ class NeverOpensAfterAPowerFailure(CreatedInSteps):
                 os.fsync(file.fileno())
 
 
-@found_by("concurrent_writes")
+@found_by("paused_calls")
 class FillsItsCacheAfterTheLock(DictEngine):
     def __init__(self, directory):
         super().__init__(directory)

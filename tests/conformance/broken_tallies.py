@@ -2,7 +2,6 @@
 
 import gzip
 import json
-import time
 from functools import partial
 
 from hypothesis import strategies as st
@@ -42,12 +41,8 @@ class SortsTheKeys(Tally):
 
 
 class ReadsOneByOne(Tally):
-    async def apply_chunk(self, chunk):
-        time.sleep(0.003)  # otherwise, on a busy computer, all chunks may precede the first read
-        return await super().apply_chunk(chunk)
-
     def get_many(self, keys):
-        return [time.sleep(0.002) or self.get(key) for key in keys]
+        return [self.get(key) for key in keys]
 
 
 def subject_of(machine):

@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from conformance import broken_engines, engines
+from conformance import broken_engines, engines, layered
 from conformance.broken_engines import BROKEN_ENGINES, PARTS, NeverOpensAfterAPowerFailure
 from conformance.command_lines import run as run_command
 from conformance.engines import subject_of
@@ -19,6 +19,7 @@ from dengine_sm.conformance import Workload
 from dengine_sm.conformance._checks import isolation
 from dengine_sm.conformance._harness import subject
 from dengine_sm.conformance._harness.fork_server import ForkServer
+from dengine_sm.conformance._harness.observers import NEEDS_THREADS
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._key_value.workload import key_value_workload
 from dengine_sm.conformance._suite import CHECKS
@@ -95,6 +96,42 @@ def test_the_base_of_the_broken_engines_is_sound(trial_of):
             run(trial)
 
     assert trial.findings == {}
+
+
+@pytest.mark.slow
+def test_the_base_of_the_layered_engines_is_sound(trial_of):
+    trial = trial_of(layered.Layers)
+
+    for part in "old_state", "each_write", "paused_calls":
+        PARTS[part][1](trial)
+
+    assert trial.findings == {}
+
+
+@pytest.mark.parametrize(
+    ("engine", "part", "needs_threads"),
+    [
+        (broken_engines.FillsItsCacheAfterTheLock, "paused_calls", True),
+        (broken_engines.WritesNotBesideAView, "large_values", True),
+        (broken_engines.LimitsTheBytesOfAWrite, "large_values", False),
+        (broken_engines.CachesAbsentKeys, "paused_calls", False),
+    ],
+)
+def test_a_finding_says_whether_it_needs_two_threads(engine, part, needs_threads, trial_of):
+    PARTS[part][1](trial := trial_of(engine))
+
+    (finding,) = trial.findings.values()
+    assert any("thread" in line for line in finding.history) == needs_threads
+    assert (finding.history[-1] == NEEDS_THREADS) == needs_threads
+    assert finding.clause == "READ-1" * needs_threads
+
+
+def test_a_row_that_returns_is_shown_with_its_writes(trial_of):
+    PARTS["old_state"][1](trial := trial_of(layered.DropsDeletionsAboveOldRows))
+
+    (finding,) = trial.findings.values()
+    assert finding.expected == "None"
+    assert re.fullmatch("  its writes since the old state: .*deleted", finding.history[-1])
 
 
 @pytest.mark.slow

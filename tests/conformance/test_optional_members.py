@@ -1,5 +1,7 @@
 """What a custom machine may offer: async start and stop, reproducible snapshots, `get_many`."""
 
+import threading
+
 import pytest
 from conformance.broken_tallies import (
     WORKLOAD,
@@ -10,7 +12,7 @@ from conformance.broken_tallies import (
     WithTheTime,
     subject_of,
 )
-from conformance.trials import ShortTrial
+from conformance.trials import ShortTrial, after
 from support.cut_off_logs import Cable
 from support.polling import until_async
 from support.tallies import Tally
@@ -23,6 +25,7 @@ from dengine_sm import (
 from dengine_sm._base.codec import decode
 from dengine_sm.config import NodeSection
 from dengine_sm.conformance import StateMachineTests
+from dengine_sm.conformance._harness.observers import NEEDS_THREADS, observe
 from dengine_sm.conformance._suite import CHECKS
 from dengine_sm.log._records import pack_state
 from dengine_sm.log.shared import SharedLog
@@ -53,6 +56,37 @@ def test_the_kit_finds_a_false_offer(machine, clause, tmp_path, fork_server):
 
     with pytest.raises(pytest.fail.Exception, match=f"^{clause} is broken"):
         CHECKS[clause](None, trial)
+
+
+class AppliesNotBesideARead(Tally):
+    """As with a database that its readers lock, applying fails once another thread has read."""
+
+    is_locked = False
+
+    def len(self):
+        self.is_locked |= threading.current_thread() is not threading.main_thread()
+        return super().len()
+
+    async def apply_chunk(self, chunk):
+        if self.is_locked:
+            raise OSError("locked")
+        return await super().apply_chunk(chunk)
+
+
+class NeverApplies(AppliesNotBesideARead):
+    is_locked = True
+
+
+@pytest.mark.parametrize("machine", [AppliesNotBesideARead, NeverApplies])
+def test_a_failed_chunk_says_whether_it_needs_the_readers(machine, tmp_path):
+    def run(trial):
+        with trial.case([[(b"a", 0)]]) as case:
+            observe(case)
+
+    (finding,), _ = after(run, subject_of(machine), tmp_path)
+
+    assert finding.what == "apply_chunk fails"
+    assert (NEEDS_THREADS in finding.history) == (machine is AppliesNotBesideARead)
 
 
 class Store(Cable):

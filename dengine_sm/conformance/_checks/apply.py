@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from hypothesis import strategies as st
 
 from dengine_sm.conformance._checks import small_methods
-from dengine_sm.conformance._engine import operations
+from dengine_sm.conformance._engine import operations, past
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
 from dengine_sm.conformance._fuzz import hostile_commands
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.observers import matching_ends, observe
+from dengine_sm.conformance._harness.observers import log_to_observe, matching_ends, observe
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._scale import size_checks
@@ -43,7 +45,7 @@ class ApplyChecks:
         """
         with trial.case(trial.sample(trial.if_fast(trial.effort(60, 300, 3000)))) as case:
             small_methods.expect_bookkeeping(case)
-        with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
+        with trial.case(log_to_observe(trial)) as case:
             for seen in observe(case):
                 if seen.error:
                     continue  # READ-1 reports a read that raises
@@ -92,10 +94,15 @@ class ApplyChecks:
         gets one write of 34,000 rows, one that deletes most of them, and one of 12 MiB. Readers
         must see each write whole or not at all. `get_many` gets 1,024 keys, some absent or
         repeated.
+
+        Rows of an old state of 4 MB (`standard`: also 32 MB) are deleted and overwritten in every
+        order. They are read again after as many bytes of other writes, flushes and restarts.
         """
         run_on_engine(trial, operations.many_writes)
         run_on_engine(trial, operations.large_writes)
         run_on_engine(trial, operations.large_values)
+        for rows, writes in past.sizes(trial) if trial.has_engine else ():
+            run_on_engine(trial, partial(past.above_an_old_state, rows=rows, writes=writes))
         if trial.findings:
             return
 

@@ -9,11 +9,11 @@ from dengine_sm._base.signatures import offered
 from dengine_sm._capabilities import Capabilities
 from dengine_sm.conformance._checks import optional_methods, queries
 from dengine_sm.conformance._engine import faults as engine_faults
-from dengine_sm.conformance._engine import operations, shared_readers
+from dengine_sm.conformance._engine import operations, races, shared_readers
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._faults import damage
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.observers import expect_whole_chunks, observe
+from dengine_sm.conformance._harness.observers import expect_whole_chunks, log_to_observe, observe
 from dengine_sm.conformance._harness.shapes import read
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
 from dengine_sm.conformance._harness.subject import query_reads
@@ -31,17 +31,19 @@ class ReadChecks:
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
         """Read from threads while entries are applied; compare with the state at chunk ends.
 
-        One reader pauses at random calls, so that races show. The files must not grow because a
-        thread has read and is idle since.
+        Readers pause at their calls while a chunk is applied, so that races show. The files must
+        not grow because a thread has read and is idle since.
 
         An engine gets every call from another thread, 32 concurrent views, and reads and flushes
-        during writes of 2,500 rows. Slow reads must leave no old value in a cache.
+        during writes of 2,500 rows. A read is paused at each of its calls during a write, and a
+        write during a read. That must leave no old value in a cache.
         """
         run_on_engine(trial, operations.other_threads)
+        run_on_engine(trial, races.paused_calls)
         run_on_engine(trial, operations.concurrent_writes)
         if trial.findings:
             return
-        with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
+        with trial.case(log_to_observe(trial)) as case:
             expect_whole_chunks(case)
         idle_readers.files_stay_small(trial)
 
@@ -58,7 +60,7 @@ class ReadChecks:
         run_on_engine(trial, operations.ranges)
         if trial.findings:
             return
-        with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
+        with trial.case(log_to_observe(trial)) as case:
             driver = case.open()
             machine = driver.machine
             has_get_many = Capabilities.of(machine, "").get_many == getattr(machine, "get_many", 0)
@@ -75,7 +77,8 @@ class ReadChecks:
                     what = "a scan in another thread"
                     case.expect_state_at(what, found.last_applied, {_SCAN: found.entries})
 
-        options = product(KEYS, (None, *KEYS), (None, 0, 2), (None, 1, 9))
+        limits = (None, 0, 2), (None, 1, 9)
+        options = product(KEYS, (None, *KEYS), *limits)
         ranges = trial.rng.sample(list(options), trial.if_fast(80))
 
         def run(case: Case) -> None:
@@ -100,6 +103,15 @@ class ReadChecks:
                 case.history.pop()
 
         trial.explore(run)
+        if not (trial.findings or trial.is_only_an_engine):
+            # Try every combination too, on twenty items and with the machine's own keys.
+            with trial.case(trial.large_sample(20)) as case:
+                driver = case.open(is_noted=False)
+                driver.apply_all(case.chunks)
+                keys = [key for key, _ in driver.state()[_SCAN]]
+                bounds = {part for key in keys[:: len(keys) // 2 + 1] for part in (key, key[:-1])}
+                ranges = [*product([b"", *sorted(bounds)], [None, *sorted(bounds)], *limits)]
+                run(case)
 
     @check("READ-3")
     def test_read_3_keys_and_values_are_any_bytes(self, trial: Trial) -> None:
@@ -176,7 +188,7 @@ class ReadChecks:
         if not trial.findings:  # a finding from a short history is easier to understand
             queries.warn_of_clocks(trial)
             queries.attack(trial, "query")
-            with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
+            with trial.case(log_to_observe(trial)) as case:
                 expect_whole_chunks(case, query_reads(trial.workload.queries))
 
     @check("SHARE-1", needs=Survives.KILL)

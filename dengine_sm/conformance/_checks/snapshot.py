@@ -14,9 +14,10 @@ from typing import Any
 from dengine_sm._base.processes import anonymous_memory
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm._capabilities import is_reproducible
+from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._checks import optional_methods, small_methods, upgrades
 from dengine_sm.conformance._engine import faults as engine_faults
-from dengine_sm.conformance._engine import operations
+from dengine_sm.conformance._engine import operations, past
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._fuzz import reloads
 from dengine_sm.conformance._fuzz.example_commands import at_once
@@ -27,7 +28,7 @@ from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.conformance._scale import busy_snapshots, size_checks
+from dengine_sm.conformance._scale import busy_snapshots, each_command, size_checks
 from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, measure, noise
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
@@ -46,12 +47,16 @@ class SnapshotChecks:
     def test_snap_1_a_snapshot_holds_the_state_at_its_label(self, trial: Trial) -> None:
         """Apply entries while a snapshot is written, and install it.
 
-        The snapshot's work in the event loop's default executor is delayed for 1,100 chunks, new
-        values for all items, and a flush. `snapshot_metadata` must return the latest record.
+        The snapshot's work in thread pools and in new threads is delayed while one command is
+        applied. That is repeated for each example and each kind of command, in states where it has
+        an effect. The work is also delayed for 1,100 chunks, new values for all items, and a flush.
+        `snapshot_metadata` must return the latest record.
 
-        An engine holds views of different ages across hundreds of writes and a flush, one of them
-        in the middle of a scan. It is also read after a view was closed in the middle of a scan.
+        An engine gets each kind of write to each kind of row while a view is open. It holds views
+        of different ages across hundreds of writes and a flush, one of them in the middle of a
+        scan. It is also read after a view was closed in the middle of a scan.
         """
+        run_on_engine(trial, past.each_write_beside_a_view)
         run_on_engine(trial, operations.old_views)
         if trial.findings:
             return
@@ -70,10 +75,14 @@ class SnapshotChecks:
             case.expect_state("the installed state", other, metadata.last_included)
 
         trial.explore(run)
+        # The library writes the snapshots of the other machines, between two chunks or from a view.
+        is_ours = trial.is_only_an_engine or trial.logs_effects
+        if not (trial.findings or is_ours or isinstance(trial.unstarted, Adapter)):
+            each_command.snapshot_before_each_command(trial)
         large = trial.large_sample(trial.effort(1000, 3000, 50_000))
         with trial.case([*large, *trial.sample(100), *large]) as case:
             run(case)
-        if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
+        if not (trial.findings or is_ours):
             busy_snapshots.snapshot_under_load(trial)
 
     @check("SNAP-2")

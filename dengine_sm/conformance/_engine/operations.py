@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from random import Random
 
@@ -14,8 +13,16 @@ import attrs
 
 from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm.conformance._engine.long_views import held_views
-from dengine_sm.conformance._harness.findings import require
-from dengine_sm.conformance._harness.observers import in_threads, stumbling
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.findings import Finding, require
+from dengine_sm.conformance._harness.observers import (
+    MEANWHILE,
+    NEEDS_THREADS,
+    has_other_threads,
+    in_threads,
+    read_beside,
+    without_threads,
+)
 from dengine_sm.conformance._harness.shapes import OF_ENGINES
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
@@ -41,7 +48,6 @@ _MARKERS = (
 """Values that an engine could mistake for a missing value, a number, a tombstone or compressed
 data.
 """
-_TORN = "a view during a large write"
 _READERS = 32
 """The number of threads that hold a view at once. It is the most threads that the default executor
 of a node's event loop has.
@@ -55,7 +61,8 @@ def run_scenarios(trial: Trial) -> str | None:
     """
     if trial.has_engine:
         for clause, scenario in scenarios(trial.subject.is_durable):
-            if _fails(trial, scenario, short_history):
+            if findings := _attempt(trial, scenario, short_history):
+                trial.keep(findings)
                 return clause
     return None
 
@@ -63,16 +70,29 @@ def run_scenarios(trial: Trial) -> str | None:
 def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) -> None:
     """Call `run` with an open, empty engine, and note any exception as a finding.
 
-    Nothing is done if the machine has no engine, or if the trial has a finding already.
+    If other threads have read before a finding, `run` is repeated without them. The finding then
+    either comes from that simpler run, or says that it needs two threads. Nothing is done if the
+    machine has no engine, or if the trial has a finding already.
     """
-    if trial.has_engine and not trial.findings:
-        _fails(trial, partial(run, trial), list)
-        if _TORN in trial.findings:
-            trial.findings[_TORN] = attrs.evolve(trial.findings[_TORN], clause="READ-1")
+    if not trial.has_engine or trial.findings:
+        return
+    random_state = trial.rng.getstate()
+    for finding in _attempt(trial, partial(run, trial)):
+        if not any(line.startswith(MEANWHILE) for line in finding.history):
+            trial.keep([finding])
+            return
+        trial.rng.setstate(random_state)
+        with without_threads():
+            alone = _attempt(trial, partial(run, trial))
+        history = (*finding.history, NEEDS_THREADS)
+        trial.keep(alone or [attrs.evolve(finding, history=history, clause="READ-1")])
 
 
-def _fails(trial: Trial, run: Scenario, shorten: Callable[[list[str]], list[str]]) -> bool:
-    with trial.case() as case:
+def _attempt(
+    trial: Trial, run: Scenario, shorten: Callable[[list[str]], list[str]] = list
+) -> list[Finding]:
+    """Run a scenario on a new engine, and return its finding in a list, if there is one."""
+    with Case(trial) as case:
         engine = case.open_engine()
         try:
             run(engine)
@@ -90,7 +110,24 @@ def _fails(trial: Trial, run: Scenario, shorten: Callable[[list[str]], list[str]
                 case.add(f"what {call}() returns", advice, observed)
             else:
                 case.add(f"{call} fails", "no exception", observed)
-    return bool(case.findings)
+    return case.findings
+
+
+@contextmanager
+def _beside(
+    engine: ModelledEngine,
+    calls: str,
+    *loops: Callable[[threading.Event], None],
+    switch_interval_s: float | None = None,
+) -> Iterator[Sequence[Future[None]]]:
+    """Run `loops` as `in_threads` does, and name their `calls` in the history."""
+    if not has_other_threads():
+        yield ()
+        return
+    engine.note(f"{MEANWHILE}{calls}, again and again during the next writes")
+    readers = [partial(read_beside, "a read", loop) for loop in loops]
+    with in_threads(*readers, switch_interval_s=switch_interval_s) as running:
+        yield running
 
 
 def numbered(rng: Random, count: int, value_bytes: int = 8) -> dict[bytes, bytes]:
@@ -141,7 +178,12 @@ def large_writes(trial: Trial, engine: ModelledEngine) -> None:
     keys = list(rows)
     some = [keys[0], keys[-1], *rng.sample(keys, 20)]
     _write_watched(engine, rows)
-    _compare_twice(trial, engine, some)
+    if trial.profile == "quick" and trial.subject.is_durable:  # one scan of all rows is enough
+        engine.get(some)
+        engine.reopen()
+        engine.compare(some)
+    else:
+        _compare_twice(trial, engine, some)
     kept, old = keys[::50], engine.view()
     _write_watched(engine, dict.fromkeys(keys) | {key: rng.randbytes(8) for key in kept})
     old.get(some)  # an engine may keep too few old versions
@@ -177,9 +219,9 @@ def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
                 is_whole = [*map(view.get, ends)] in whole
             if not is_whole:
                 observed = f"a part{defined_at(engine.engine, 'write')}"
-                raise MismatchError(_TORN, "all or none", observed)
+                raise MismatchError("a view during a large write", "all or none", observed)
 
-    with in_threads(watch):
+    with _beside(engine, "Engine.view() and View.get()", watch):
         engine.write(rows)
 
 
@@ -291,6 +333,7 @@ def other_threads(trial: Trial, engine: ModelledEngine) -> None:
                 barrier.wait(1)  # a pool of connections may make the others wait
             expect_rows("a row of View.scan()", sorted(rows.items()), view.scan(b"", None), view)
 
+    engine.note("two threads take turns at the following calls:")
     with ThreadPoolExecutor(1) as other:
         other.submit(engine.write, rows).result()
         other.submit(engine.compare, keys).result()
@@ -364,25 +407,18 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
 
     engine.write(generation(1, count))
     flushes = []
-    with ThreadPoolExecutor(1) as pool, in_threads(scan, get, get, switch_interval_s=1e-4) as reads:
+    calls = "Engine.get(), Engine.view() and View.scan()"
+    with (
+        ThreadPoolExecutor(1) as pool,
+        _beside(engine, calls, scan, get, get, switch_interval_s=1e-4) as reads,
+    ):
         for number in range(2, trial.effort(8, 40, 400)):
             if any(read.done() for read in reads):
                 break  # a reader has failed
-            if number % 4 == 0:
+            if number % 4 == 0 and has_other_threads():
+                engine.note(f"{MEANWHILE}Engine.flush()")
                 flushes.append(pool.submit(raw.flush))
             engine.write(generation(number, count))
     for flush in flushes:
         flush.result()
-
-    def get_often(has_ended: threading.Event) -> None:
-        while not has_ended.is_set():
-            raw.get(ends[0])
-
-    # A read that began before a write must not leave the old value in a cache.
-    with in_threads(*[stumbling(get_often)] * 4, switch_interval_s=1e-4):
-        for number in range(trial.if_fast(trial.effort(150, 1000, 10_000))):
-            engine.write({ends[0]: b"%d" % number})
-            # Pause after every second write, so that slow reads finish before the `get`.
-            time.sleep(number % 2 / 1000)
-            engine.get(ends[:1] * (number % 2))
     _compare_twice(trial, engine, ends)

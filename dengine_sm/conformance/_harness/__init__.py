@@ -14,6 +14,7 @@ driver.py       blocking calls to a machine
 shapes.py       the types that a plugin's methods must return
 replicas.py     machines that restart or install snapshots, beside a machine that does not
 observers.py    threads that read while entries are applied
+overlap.py      runs one call in the middle of another
 effect_log.py   turns commands into log entries, for a machine that logs effects
 fork_server.py  processes that a check can kill
 watchdog.py     tells a plugin that hangs from one that is slow

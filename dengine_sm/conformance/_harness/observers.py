@@ -8,20 +8,33 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from itertools import cycle
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.overlap import overlap
 from dengine_sm.contract import LogId
+from dengine_sm.storage._model import MismatchError
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._harness.trial import Trial
 
 _SWITCH_INTERVAL_S = 1e-5
 """Python's thread switch interval during `observe`. It is so short that a reader can run between
 any two lines of the machine's code.
 """
+MEANWHILE = "  in another thread: "
+"""The beginning of a line of a history that says what another thread does during later calls."""
+NEEDS_THREADS = "  this needs two threads: the same calls pass without the other thread"
+"""The last line of the history of a finding that has vanished without the other threads."""
+_HAS_THREADS = ContextVar("has_threads", default=True)
 
 
 @attrs.frozen
@@ -60,6 +73,31 @@ def in_threads(
         loop.result()
 
 
+def has_other_threads() -> bool:
+    """Tell whether a check may read in other threads, which it may not in `without_threads`."""
+    return _HAS_THREADS.get()
+
+
+@contextmanager
+def without_threads() -> Iterator[None]:
+    """Let a check repeat its calls without its readers, to see whether a finding needs them."""
+    token = _HAS_THREADS.set(False)
+    try:
+        yield
+    finally:
+        _HAS_THREADS.reset(token)
+
+
+def read_beside(name: str, read: Callable[..., None], *arguments: Any) -> None:
+    """Make a read beside a write; if it raises, let the finding name the read and not the write."""
+    try:
+        read(*arguments)
+    except MismatchError:
+        raise
+    except Exception as exc:
+        raise MismatchError(f"{name} during a write", "no exception", describe_error(exc)) from exc
+
+
 def stumbling(loop: Callable[[threading.Event], None]) -> Callable[[threading.Event], None]:
     """Wrap a function for `in_threads` so that its thread pauses at random calls.
 
@@ -74,6 +112,16 @@ def stumbling(loop: Callable[[threading.Event], None]) -> Callable[[threading.Ev
     return run
 
 
+def log_to_observe(trial: Trial) -> Chunks:
+    """Return a history for `observe` that has the examples and all kinds of command."""
+    entries = trial.effort(300, 2000, 20_000)
+    if trial.is_only_an_engine or trial.logs_effects:  # the library applies their entries
+        return trial.sample(entries)
+    commands = [*trial.given_examples * 2, *(kind[0] for kind in trial.kinds)]
+    pairs = [[(one, 0) for one in commands[at : at + 2]] for at in range(0, len(commands), 2)]
+    return [*pairs, *trial.mixed(*[8] * (entries // 16)), *trial.sample(entries // 2)]
+
+
 def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
     """Apply the case's log while two threads read; return their answers, without repetitions.
 
@@ -84,6 +132,7 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
     driver = case.open()
     reads = reads or driver.reads
     seen: list[Observation] = []
+    has_read = threading.Event()
 
     def read_until(has_ended: threading.Event) -> None:
         latest: dict[str, Observation] = {}
@@ -92,11 +141,48 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
                 if (one := _observation(driver, name, read)) != latest.get(name):
                     latest[name] = one
                     seen.append(one)
+                has_read.set()
 
-    with in_threads(read_until, stumbling(read_until), switch_interval_s=_SWITCH_INTERVAL_S):
-        driver.apply_all(case.chunks)
-    case.history = [f"entries 1 to {len(case.log)} are applied, while threads read"]
+    try:
+        readers = read_until, stumbling(read_until)
+        with in_threads(*readers, switch_interval_s=_SWITCH_INTERVAL_S) as running:
+            for chunk in case.chunks:
+                # On a busy computer, all chunks could otherwise be applied between two reads.
+                while not (has_read.wait(0.1) or running[0].done()):
+                    pass
+                has_read.clear()
+                driver.apply(chunk)
+        # The library's own reads of the other machines are atomic.
+        if not (driver.has_four_methods or case.trial.is_only_an_engine or case.trial.logs_effects):
+            case.history = []
+            seen += _overtaken_reads(case, reads)
+    except Exception:
+        history, case.history = case.history, []
+        case.open().apply_all(case.chunks)  # this raises too, unless the error needs the readers
+        case.history = [*history, NEEDS_THREADS]
+        raise
+    case.history = [f"entries 1 to {len(case.log)} are applied, while other threads read"]
     return seen
+
+
+def _overtaken_reads(case: Case, reads: Reads) -> Iterator[Observation]:
+    """Apply the log to a new machine, every second chunk in the middle of a read.
+
+    The read is then repeated, because it may have left an old value in a cache. The other chunks
+    clear such a cache for the next read.
+    """
+    driver, names, steps = case.open(), cycle(reads), dict.fromkeys(reads, 0)
+    with ThreadPoolExecutor(1) as thread:
+        for number, chunk in enumerate(case.chunks):
+            if number % 2:
+                driver.apply(chunk)
+                continue
+            name = next(names)
+            read = partial(_observation, driver, name, reads[name])
+            # Multiples of the golden ratio spread evenly, however few there are.
+            step = 1 + int(steps[name] * (number * 0.309017 % 1))
+            one, steps[name] = overlap(thread, read, step, partial(driver.apply, chunk))
+            yield from (one, read())
 
 
 def _observation(driver: Driver, name: str, read: Callable[[Any], Any]) -> Observation:

@@ -47,6 +47,20 @@ def _get(key: bytes, machine: object) -> Any:
 READS = {f"get({key!r})": functools.partial(_get, key) for key in KEYS}
 
 
+WRITES = [
+    encode_command(command)
+    for command in (
+        *(OpenSession(), InSession(1, 1, Put(b"b", b"0")), Put(b"a", b"1"), Put(b"a", b"2")),
+        *(CompareAndSwap(b"a", b"2", b"3"), CompareAndSwap(b"a", b"3", None), Delete(b"b")),
+        *(GrantLease(1000, 1), Put(b"a", b"4", lease=1), Put(b"b", b"5", lease=1), KeepAlive(1)),
+        Transaction((), (Put(b"a", b"6"), Put(b"\1", b"7"))),
+        *(RevokeLease(1), Delete(b"\1", b"b"), Compact(4), SetUsers(1, b"1")),
+        *(Configure(100, 100, 3, 5000), Put(b"\xff", b"8", 10)),
+    )
+]
+"""One command for each kind of write, in an order in which each has an effect."""
+
+
 class _Model(KeyValueModel):
     """The key-value model, with the `state` method that a workload's `Model` needs."""
 

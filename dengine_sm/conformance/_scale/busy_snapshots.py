@@ -4,63 +4,102 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+from dengine_sm._base.threads import awaited
 from dengine_sm.conformance._fuzz.example_commands import at_once
+from dengine_sm.conformance._harness.shapes import coroutine_of, results_of, returned
 from dengine_sm.conformance._harness.subject import key_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._scale.large_states import keys_in, noise
-from dengine_sm.contract import Entry, SnapshotMetadata
+from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
 
 _IS_SNAPSHOT = ContextVar("is_snapshot", default=False)
 _STALLED_S = 0.5
 
 
-class _Delaying(ThreadPoolExecutor):
-    """An executor that delays the jobs of a snapshot until `released` is set.
+class Delay:
+    """Delays the work of one snapshot in other threads, until later chunks have been applied.
 
-    It releases the jobs by itself if no chunk is applied for `_STALLED_S`, because the machine may
-    be waiting for the snapshot.
+    That work is each job that the snapshot gives to a thread pool, and each thread that it starts.
+
+    Args:
+        stalled_s: if no chunk is applied for this long, the work goes on, because the machine may
+            be waiting for the snapshot.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.chunks, self.released = 0, threading.Event()
+    def __init__(self, stalled_s: float) -> None:
+        self._stalled_s, self._chunks, self._released = stalled_s, 0, threading.Event()
+        self.has_overlapped = False
+        """Whether all chunks were applied while the snapshot was unfinished."""
 
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        is_snapshot = _IS_SNAPSHOT.get()
+    def _delayed(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        seen = -1
+        while not self._released.wait(self._stalled_s):
+            if seen == (seen := self._chunks):
+                self._released.set()
+        return function(*args, **kwargs)
 
-        def delayed() -> Any:
-            seen = -1
-            while is_snapshot and not self.released.wait(_STALLED_S):
-                if seen == (seen := self.chunks):
-                    self.released.set()
-            return function(*args, **kwargs)
+    @contextmanager
+    def _delaying(self) -> Iterator[None]:
+        submit, start = ThreadPoolExecutor.submit, threading.Thread.start
 
-        return super().submit(delayed)
+        def submit_delayed(pool: ThreadPoolExecutor, /, *job: Any, **kwargs: Any) -> Future[Any]:
+            if not _IS_SNAPSHOT.get():
+                return submit(pool, *job, **kwargs)
+            # A thread that the pool starts for this job must not wait, since it serves other jobs.
+            token = _IS_SNAPSHOT.set(False)
+            try:
+                return submit(pool, self._delayed, *job, **kwargs)
+            finally:
+                _IS_SNAPSHOT.reset(token)
 
+        def start_delayed(thread: threading.Thread) -> None:
+            if _IS_SNAPSHOT.get():
+                vars(thread)["run"] = partial(self._delayed, thread.run)
+            start(thread)
 
-async def _snapshot(
-    machine: Any, directory: Path, meanwhile: Sequence[Sequence[Entry]]
-) -> SnapshotMetadata:
-    last, context = machine.last_applied(), copy_context()
-    context.run(_IS_SNAPSHOT.set, True)
-    asyncio.get_running_loop().set_default_executor(threads := _Delaying())
-    writing = asyncio.create_task(machine.generate_snapshot_data(directory, last), context=context)
-    # As in a node, the machine gets one turn of the event loop to pin its state.
-    await asyncio.sleep(0)
-    try:
-        for chunk in meanwhile:
-            await machine.apply_chunk(chunk)
-            threads.chunks += 1
-        await machine.flush_async()
-    finally:
-        threads.released.set()
-    return SnapshotMetadata(last, await writing, getattr(machine, "snapshot_format", ""))
+        with (
+            mock.patch.object(ThreadPoolExecutor, "submit", submit_delayed),
+            mock.patch.object(threading.Thread, "start", start_delayed),
+        ):
+            try:
+                yield
+            finally:
+                self._released.set()
+
+    async def snapshot(
+        self,
+        machine: Any,
+        directory: Path,
+        meanwhile: Sequence[Sequence[Entry]],
+        *,
+        flushes: bool = False,
+    ) -> tuple[SnapshotMetadata, list[ApplyResult]]:
+        """Write a snapshot while chunks are applied; return its metadata, and their results."""
+        last, context, results = machine.last_applied(), copy_context(), []
+        context.run(_IS_SNAPSHOT.set, True)
+        method = "generate_snapshot_data"
+        with self._delaying():
+            call = awaited(coroutine_of(machine, method, directory, last))
+            writing = asyncio.create_task(call, context=context)
+            # As in a node, the machine gets one turn of the event loop to pin its state.
+            await asyncio.sleep(0)
+            for chunk in meanwhile:
+                results += results_of(machine, chunk, await machine.apply_chunk(chunk))
+                self._chunks += 1
+            if flushes:
+                await machine.flush_async()
+            self.has_overlapped = not (writing.done() or self._released.is_set())
+        checksum = returned(machine, method, await writing)
+        return SnapshotMetadata(last, checksum, getattr(machine, "snapshot_format", "")), results
 
 
 def snapshot_under_load(trial: Trial) -> None:
@@ -82,7 +121,8 @@ def snapshot_under_load(trial: Trial) -> None:
         state = driver.state(reads)
         case.history = [f"generate_snapshot_data(at {driver.last_applied()}) begins"]
         case.history += [f"  its threads wait for {len(meanwhile)} more chunks and a flush"]
-        metadata = driver.run(_snapshot(driver.machine, directory, case.chunks[split:]))
+        chunks, delay = case.chunks[split:], Delay(_STALLED_S)
+        metadata, _ = driver.run(delay.snapshot(driver.machine, directory, chunks, flushes=True))
         other = case.open(name="another machine")
         other.install(metadata, directory)
         case.expect_same("a snapshot under heavy writing", state, other.state(reads))

@@ -1,0 +1,179 @@
+"""Deletes and overwrites rows that have a past: below a large, old state, or pinned by a view.
+
+A log-structured engine keeps old and new versions of a row in different files, and merges some of
+these files after further writes. A mistake in that merge needs all of this to show.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import cycle, islice, product
+
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, brief
+
+_ROW_BYTES = 1000
+_ROUNDS = 16
+"""The number of rounds that change old rows, and then write other rows above them."""
+_LIVES = [
+    (deletes, gap)
+    for length in (1, 2, 3)
+    for deletes in product((True, False), repeat=length)
+    for gap in (1, 3)[:length]
+]
+"""Every order of up to three deletions (True) and overwrites (False) of one row, each with the
+number of rounds between them.
+"""
+
+
+def sizes(trial: Trial) -> list[tuple[int, int]]:
+    """Return for each run of `above_an_old_state` its old rows, and the writes in each round.
+
+    An engine may merge its files after a number of bytes, of rows or of writes.
+    """
+    runs = [(4000, 2), (1600, 150), (32_000, 8), (300_000, 100)][: trial.effort(1, 3, 4)]
+    return [(max(trial.if_fast(rows), 1600), trial.if_fast(writes)) for rows, writes in runs]
+
+
+def above_an_old_state(trial: Trial, engine: ModelledEngine, rows: int, writes: int) -> None:
+    """Change rows of a large, old state; read them again after later writes, flushes and restarts.
+
+    The later writes have as many bytes as the old state, but reuse their keys. So whatever an
+    engine merges them into stays smaller than the old state.
+    """
+    keys = [b"%06d" % number for number in range(rows)]
+    old = {key: trial.rng.randbytes(_ROW_BYTES) for key in keys}
+    engine.write(old)
+    _settle(trial, engine)
+    plan, changed = _plan(old), _Changed(engine)
+    others = cycle([key + b"+" for first in range(0, 24, 3) for key in keys[first::24]])
+    count = max(rows // _ROUNDS // writes, 1)
+    for number in range(_ROUNDS):
+        changed.write(plan[number])
+        for _ in range(writes):
+            engine.write({key: trial.rng.randbytes(_ROW_BYTES) for key in islice(others, count)})
+        # An open view may prevent a merge, so there is a view only in some rounds.
+        if number == 5:
+            view = engine.view()
+        elif number == 10:
+            view.get([*changed.watched])
+            view.scan()
+            view.close()
+        if number in (7, _ROUNDS - 1):
+            changed.compare()
+    # Each flush or restart may make another small file, however large the engine's buffer is.
+    for number in range(_ROUNDS, len(plan)):
+        changed.write(plan[number])
+        if trial.profile == "quick" and number not in (_ROUNDS, len(plan) - 1):
+            engine.flush()
+        else:
+            _settle(trial, engine)
+            changed.compare()
+
+
+def _settle(trial: Trial, engine: ModelledEngine) -> None:
+    engine.flush()
+    if trial.subject.is_durable:
+        engine.reopen()
+
+
+def _plan(old: dict[bytes, bytes]) -> dict[int, list[dict[bytes, bytes | None]]]:
+    """Return three writes for each round: one row, adjacent deletions, and scattered changes.
+
+    Each of the first `_ROUNDS` rounds begins to change its own part of the old rows.
+    """
+    plan: dict[int, list[dict[bytes, bytes | None]]] = defaultdict(lambda: [{}, {}, {}])
+    keys, size = [*old], len(old) // _ROUNDS
+    lengths = cycle([0, 8, _ROW_BYTES, 3 * _ROW_BYTES, None])  # None restores the old value
+    for number in range(_ROUNDS):
+        part = keys[number * size : (number + 1) * size]
+        single, adjacent, scattered = plan[number]
+        single[keys[-1 - number]] = None if number % 2 == 0 else b"single"
+        adjacent |= dict.fromkeys(part[size * 6 // 10 : size * 8 // 10])
+        plan[number + 2][2][part[size * 7 // 10]] = b"among deleted rows"
+        scattered[part[0] + b" absent"] = None
+        for key, (deletes, gap) in zip(part[::2], _LIVES, strict=False):
+            for at, is_deleted in enumerate(deletes):
+                length = next(lengths)
+                value = old[key] if length is None else (b"%d" % at).ljust(length, b".")[:length]
+                plan[number + at * gap][2][key] = None if is_deleted else value
+    return plan
+
+
+class _Changed:
+    """Writes changes of old rows, and remembers them in order to read these rows again."""
+
+    def __init__(self, engine: ModelledEngine) -> None:
+        self._engine = engine
+        self._lives: dict[bytes, list[bytes | None]] = defaultdict(list)
+        """The values that each changed row was given, with None for a deletion."""
+        self.watched: dict[bytes, None] = {}
+        """The keys that are read again one by one."""
+
+    def write(self, writes: Sequence[Changes]) -> None:
+        """Make the writes that are not empty; read some of their rows before and after each."""
+        for rows in filter(None, writes):
+            keys = [*rows]
+            self._get(keys[::8])  # a cache must forget these answers
+            self._engine.write(rows)
+            for key, value in rows.items():
+                self._lives[key].append(value)
+            # Of adjacent deletions, the first and the last are enough, since scans show the others.
+            is_a_range = len(keys) > 2 and all(value is None for value in rows.values())
+            self.watched |= dict.fromkeys([keys[0], keys[-1]] if is_a_range else keys)
+            self._get(keys[::8])
+
+    def _get(self, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            try:
+                self._engine.get([key])
+            except MismatchError:
+                life = ["deleted" if one is None else brief(one) for one in self._lives[key]]
+                self._engine.note(f"  its writes since the old state: {', '.join(life) or 'none'}")
+                raise
+
+    def compare(self) -> None:
+        """Read the changed rows in every way, and scan all rows."""
+        engine, keys = self._engine, [*self.watched]
+        self._get(keys)
+        engine.get_many(keys[:MOST_KEYS])
+        with engine.view() as view:
+            view.get(keys)
+            view.scan()
+            for at in range(0, len(keys), len(keys) // 3):
+                view.scan(keys[at], keys[at] + b"\xff")
+
+
+def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
+    """Open a view, as a snapshot does, make one or two writes of a row, and then read the view.
+
+    Every kind of write meets every kind of row: absent, stored, overwritten or deleted, either just
+    now or before a restart. The view is unread until then, or in the middle of a scan.
+    """
+    pasts = [(), (b"1",), (b"0", b"1"), (b"1", None)]
+    changes = [change for length in (1, 2) for change in product((b"2", None), repeat=length)]
+    cases = {
+        b"row %02d" % number: case
+        for number, case in enumerate(product((False, True), pasts, changes, (False, True)))
+    }
+    engine.write({b"first": b"1"})
+    for at in range(2):
+        engine.write(
+            {key: past[at] for key, (is_old, past, *_) in cases.items() if is_old and past[at:]}
+        )
+    _settle(trial, engine)
+    for key, (is_old, past, change, is_scanning) in cases.items():
+        for value in () if is_old else past:
+            engine.write({key: value})
+        with engine.view() as view:
+            if compare_next := view.begin_scan() if is_scanning else None:
+                compare_next(1)
+            for at, value in enumerate(change, 1):
+                engine.write({key: value and value * at})
+            if compare_next:
+                engine.note("View.scan(continued after later writes)")
+                compare_next(None)
+            view.get([key])
+            view.scan(key, key + b"\0")
+        engine.get([key])

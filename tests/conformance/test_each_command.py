@@ -1,0 +1,191 @@
+"""SNAP-1 applies each kind of command during a snapshot, whatever the seed."""
+
+import asyncio
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from conformance.broken import Machine
+from conformance.trials import after
+from support.effort import EFFORT
+from support.tallies import Tally
+
+from dengine_sm import ApplyResult, Outcome, Survives, in_thread
+from dengine_sm.conformance import Workload
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._key_value.model import KeyValueModel
+from dengine_sm.conformance._key_value.workload import WRITES
+from dengine_sm.conformance._scale.each_command import snapshot_before_each_command
+from dengine_sm.contract import Entry
+from dengine_sm.kv import MemoryEngine
+from dengine_sm.snapshots import checksum_of
+
+EXAMPLES = [b"new a", b"add a x", b"add a y", b"turn a", b"take a x", b"trim a", b"drop a"]
+
+
+class Lists(Tally):
+    """Named lists, which a snapshot shares; a command copies a list before it changes it."""
+
+    forgets = ""
+    """The command that does not copy."""
+
+    def get(self, key):
+        return json.dumps(self.present()[1], sort_keys=True).encode() if key == b"all" else None
+
+    def own(self, lists, name, verb):
+        if verb != self.forgets:
+            lists[name] = [*lists[name]]
+        return lists[name]
+
+    def execute(self, lists, words):
+        match words:
+            case ["new", name] if name not in lists:
+                lists[name] = []
+            case ["add", name, item] if name in lists:
+                self.own(lists, name, "add").append(item)
+            case ["turn", name] if name in lists:
+                self.own(lists, name, "turn").reverse()
+            case ["take", name, item] if item in lists.get(name, ()):
+                self.own(lists, name, "take").remove(item)
+            case ["trim", name] if name in lists:  # the examples never have such a long list
+                del self.own(lists, name, "trim")[3:]
+            case ["drop", name] if name in lists:
+                del lists[name]
+            case _:
+                return Outcome.REJECTED
+        return Outcome.APPLIED
+
+    async def apply_chunk(self, chunk):
+        lists = {**self.present()[1]}
+        outcomes = [self.execute(lists, one.data.decode().split()) for one in chunk]
+        self.state = chunk[-1].log_id, lists
+        return [ApplyResult(one.index, out) for one, out in zip(chunk, outcomes, strict=True)]
+
+    async def in_background(self, write):
+        await in_thread(write)
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        lists = self.present()[1]
+        await self.in_background(lambda: (new_snapshot_dir / "lists").write_text(json.dumps(lists)))
+        return checksum_of(new_snapshot_dir)
+
+    async def apply_snapshot_from_file(self, metadata, snapshot_path):
+        self.state = metadata.last_included, json.loads((snapshot_path / "lists").read_text())
+
+
+class InItsOwnPool(Lists):
+    async def start(self):
+        await super().start()
+        self.pool = ThreadPoolExecutor(1)
+        self.pool.submit(int).result()
+
+    async def stop(self):
+        self.pool.shutdown()
+
+    async def in_background(self, write):
+        await asyncio.wrap_future(self.pool.submit(write))
+
+
+class InItsOwnThread(Lists):
+    async def in_background(self, write):
+        (thread := threading.Thread(target=write)).start()
+        await in_thread(thread.join)
+
+
+class CopiesOnlyForItsFirstSnapshot(Lists):
+    """It copies a list once, and forgets that each further snapshot shares the copy."""
+
+    copied = frozenset()
+
+    def own(self, lists, name, verb):
+        if name in self.copied:
+            return lists[name]
+        self.copied |= {name} if self.has_snapshot else set()
+        return super().own(lists, name, verb)
+
+    has_snapshot = False
+
+    async def in_background(self, write):
+        self.has_snapshot = True
+        await super().in_background(write)
+
+
+class WaitsForItsSnapshot(InItsOwnPool):
+    forgets = "add"
+
+    async def apply_chunk(self, chunk):
+        await self.in_background(int)
+        return await super().apply_chunk(chunk)
+
+
+def findings_of(machine, root, forgets=None, seed=0):
+    cls = type(machine.__name__, (machine,), {"forgets": forgets} if forgets else {})
+    workload = Workload("lists", EXAMPLES, {"all": lambda one: one.get(b"all")})
+    subject = Subject(cls, Survives.NOTHING, workload)
+    return after(snapshot_before_each_command, subject, root, seed=seed)[0]
+
+
+def commands_in(finding):
+    return [line.split(": b'")[1].split()[0] for line in finding.history if " ms: " in line]
+
+
+@pytest.mark.parametrize("seed", range(EFFORT))
+@pytest.mark.parametrize(
+    ("verb", "commands"),
+    [
+        ("add", ["new", "add"]),
+        ("turn", ["new", "add", "add", "turn"]),
+        ("take", ["new", "add", "take"]),
+        ("trim", ["new", *["add"] * 4, "trim"]),
+    ],
+)
+def test_a_command_that_changes_a_shared_object_is_found(verb, commands, seed, tmp_path):
+    (finding,) = findings_of(Lists, tmp_path, verb, seed)
+
+    assert commands_in(finding) == commands
+    assert sum("generate_snapshot_data" in line for line in finding.history) == 1
+
+
+@pytest.mark.parametrize("machine", [InItsOwnPool, InItsOwnThread])
+def test_the_threads_of_the_machine_itself_are_delayed_too(machine, tmp_path):
+    (finding,) = findings_of(machine, tmp_path, "take")
+
+    assert commands_in(finding) == ["new", "add", "take"]
+
+
+def test_a_mistake_may_need_an_earlier_snapshot(tmp_path):
+    (finding,) = findings_of(CopiesOnlyForItsFirstSnapshot, tmp_path)
+
+    assert sum("generate_snapshot_data" in line for line in finding.history) > 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", [Lists, InItsOwnThread, WaitsForItsSnapshot])
+def test_a_sound_machine_passes(machine, tmp_path):
+    assert findings_of(machine, tmp_path) == []
+
+
+def test_each_kind_of_key_value_write_is_accepted():
+    model = KeyValueModel()
+
+    outcomes = {model.apply(Entry(1, 1, 1, 1, command))[0] for command in WRITES}
+
+    assert outcomes == {Outcome.APPLIED}
+
+
+class HidesDeletedRowsFromViews(Machine):
+    class Engine(MemoryEngine):
+        def view(self):
+            view = super().view()
+            scan = view.scan
+            view.scan = lambda *ends: (row for row in scan(*ends) if self.get(row[0]) is not None)
+            return view
+
+
+def test_a_key_value_machine_gets_each_kind_of_write(tmp_path):
+    subject = Subject(HidesDeletedRowsFromViews, Survives.NOTHING)
+
+    (finding,), _ = after(snapshot_before_each_command, subject, tmp_path)
+
+    assert "begins" in "\n".join(finding.history)
