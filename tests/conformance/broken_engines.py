@@ -39,8 +39,7 @@ def _run(name, module=operations):
 
 
 def _above_an_old_state(trial):
-    ((rows, writes),) = past.sizes(trial)
-    operations.run_on_engine(trial, partial(past.above_an_old_state, rows=rows, writes=writes))
+    operations.run_on_engine(trial, *past.runs(trial))
 
 
 PARTS = {
@@ -49,7 +48,8 @@ PARTS = {
     "large_values": ("APPLY-4", _run("large_values")),
     "old_state": ("APPLY-4", _above_an_old_state),
     "each_write": ("SNAP-1", _run("each_write_beside_a_view", past)),
-    "paused_calls": ("READ-1", _run("paused_calls", races)),
+    "paused_reads": ("READ-1", _run("paused_reads", races)),
+    "paused_writes": ("READ-1", _run("paused_writes", races)),
     "edges": ("READ-3", _run("edges")),
     "ranges": ("READ-2", _run("ranges")),
     "old_views": ("SNAP-1", _run("old_views")),
@@ -71,8 +71,9 @@ BROKEN_ENGINES: dict[type, str] = {
     layered.DropsEmptyValuesAboveOldRows: "old_state",
     layered.DropsDeletionsAfterFlushes: "old_state",
     layered.DeletesInTheSharedBuffer: "each_write",
-    layered.CachesAnAbsentRowLate: "paused_calls",
-    layered.ClearsItsCacheBeforeTheWrite: "paused_calls",
+    layered.CachesAnAbsentRowLate: "paused_reads",
+    layered.ClearsItsCacheBeforeTheWrite: "paused_writes",
+    layered.EmptiesItsBufferTooEarly: "paused_writes",
 }
 
 
@@ -829,7 +830,7 @@ class NeverOpensAfterAPowerFailure(CreatedInSteps):
                 os.fsync(file.fileno())
 
 
-@found_by("paused_calls")
+@found_by("paused_reads")
 class FillsItsCacheAfterTheLock(DictEngine):
     def __init__(self, directory):
         super().__init__(directory)

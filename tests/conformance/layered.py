@@ -134,6 +134,14 @@ class CachesAnAbsentRowLate(Layers):
         return None
 
 
+class EmptiesItsBufferTooEarly(Layers):
+    """For a moment, a full buffer is neither the buffer nor a layer."""
+
+    def sealed(self, layers):
+        self.layers = [{}, *layers[1:]]
+        return super().sealed(layers)
+
+
 class ClearsItsCacheBeforeTheWrite(Layers):
     def write(self, rows):
         with self.lock:

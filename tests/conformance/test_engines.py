@@ -102,7 +102,7 @@ def test_the_base_of_the_broken_engines_is_sound(trial_of):
 def test_the_base_of_the_layered_engines_is_sound(trial_of):
     trial = trial_of(layered.Layers)
 
-    for part in "old_state", "each_write", "paused_calls":
+    for part in "old_state", "each_write", "paused_reads", "paused_writes":
         PARTS[part][1](trial)
 
     assert trial.findings == {}
@@ -111,10 +111,10 @@ def test_the_base_of_the_layered_engines_is_sound(trial_of):
 @pytest.mark.parametrize(
     ("engine", "part", "needs_threads"),
     [
-        (broken_engines.FillsItsCacheAfterTheLock, "paused_calls", True),
+        (broken_engines.FillsItsCacheAfterTheLock, "paused_reads", True),
         (broken_engines.WritesNotBesideAView, "large_values", True),
         (broken_engines.LimitsTheBytesOfAWrite, "large_values", False),
-        (broken_engines.CachesAbsentKeys, "paused_calls", False),
+        (broken_engines.CachesAbsentKeys, "paused_reads", False),
     ],
 )
 def test_a_finding_says_whether_it_needs_two_threads(engine, part, needs_threads, trial_of):

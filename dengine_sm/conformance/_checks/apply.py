@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from hypothesis import strategies as st
 
 from dengine_sm.conformance._checks import small_methods
@@ -95,14 +93,14 @@ class ApplyChecks:
         must see each write whole or not at all. `get_many` gets 1,024 keys, some absent or
         repeated.
 
-        Rows of an old state of 4 MB (`standard`: also 32 MB) are deleted and overwritten in every
+        Rows of an old state of 4 MB (`standard`: up to 32 MB) are deleted and overwritten in every
         order. They are read again after as many bytes of other writes, flushes and restarts.
         """
         run_on_engine(trial, operations.many_writes)
         run_on_engine(trial, operations.large_writes)
         run_on_engine(trial, operations.large_values)
-        for rows, writes in past.sizes(trial) if trial.has_engine else ():
-            run_on_engine(trial, partial(past.above_an_old_state, rows=rows, writes=writes))
+        for scenario in past.runs(trial):
+            run_on_engine(trial, scenario)
         if trial.findings:
             return
 

@@ -36,10 +36,11 @@ class ReadChecks:
 
         An engine gets every call from another thread, 32 concurrent views, and reads and flushes
         during writes of 2,500 rows. A read is paused at each of its calls during a write, and a
-        write during a read. That must leave no old value in a cache.
+        write of up to 300 kB (`standard`: 5 MB) during reads. No old value may stay in a cache.
         """
         run_on_engine(trial, operations.other_threads)
-        run_on_engine(trial, races.paused_calls)
+        run_on_engine(trial, races.paused_reads)
+        run_on_engine(trial, races.paused_writes)
         run_on_engine(trial, operations.concurrent_writes)
         if trial.findings:
             return

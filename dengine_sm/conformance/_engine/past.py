@@ -7,7 +7,8 @@ these files after further writes. A mistake in that merge needs all of this to s
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import cycle, islice, product
 
 from dengine_sm.conformance._harness.trial import Trial
@@ -27,20 +28,39 @@ number of rounds between them.
 """
 
 
-def sizes(trial: Trial) -> list[tuple[int, int]]:
-    """Return for each run of `above_an_old_state` its old rows, and the writes in each round.
+def runs(trial: Trial) -> list[Callable[[Trial, ModelledEngine], None]]:
+    """Return `above_an_old_state` in the sizes of the trial's profile, the smallest first.
 
-    An engine may merge its files after a number of bytes, of rows or of writes.
+    An engine may merge its files after a number of bytes, of rows or of writes, and a restart may
+    reset that count.
     """
-    runs = [(4000, 2), (1600, 150), (32_000, 8), (300_000, 100)][: trial.effort(1, 3, 4)]
-    return [(max(trial.if_fast(rows), 1600), trial.if_fast(writes)) for rows, writes in runs]
+    sizes = [(4000, 2, False), (4000, 2, True), (1600, 150, False), (12_000, 4, True)]
+    sizes += [(32_000, 8, False), (300_000, 100, True)]
+    return [
+        partial(
+            above_an_old_state,
+            rows=max(trial.if_fast(rows), 1600),
+            writes=trial.if_fast(writes),
+            restarts=restarts,
+        )
+        for rows, writes, restarts in sizes[: trial.effort(1, 5, 6) if trial.has_engine else 0]
+    ]
 
 
-def above_an_old_state(trial: Trial, engine: ModelledEngine, rows: int, writes: int) -> None:
+def above_an_old_state(
+    trial: Trial, engine: ModelledEngine, *, rows: int, writes: int, restarts: bool
+) -> None:
     """Change rows of a large, old state; read them again after later writes, flushes and restarts.
 
     The later writes have as many bytes as the old state, but reuse their keys. So whatever an
     engine merges them into stays smaller than the old state.
+
+    Args:
+        trial: the run of the check.
+        engine: an empty engine.
+        rows: the number of rows in the old state.
+        writes: the number of later writes in each round.
+        restarts: whether every round ends with a restart, instead of only the last rounds.
     """
     keys = [b"%06d" % number for number in range(rows)]
     old = {key: trial.rng.randbytes(_ROW_BYTES) for key in keys}
@@ -53,14 +73,15 @@ def above_an_old_state(trial: Trial, engine: ModelledEngine, rows: int, writes: 
         changed.write(plan[number])
         for _ in range(writes):
             engine.write({key: trial.rng.randbytes(_ROW_BYTES) for key in islice(others, count)})
-        # An open view may prevent a merge, so there is a view only in some rounds.
-        if number == 5:
+        if restarts:
+            _settle(trial, engine)
+        elif number == 5:  # an open view may prevent a merge, so only some rounds have one
             view = engine.view()
         elif number == 10:
             view.get([*changed.watched])
             view.scan()
             view.close()
-        if number in (7, _ROUNDS - 1):
+        if restarts or number in (7, _ROUNDS - 1):
             changed.compare()
     # Each flush or restart may make another small file, however large the engine's buffer is.
     for number in range(_ROUNDS, len(plan)):

@@ -6,18 +6,20 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from itertools import product
 
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm.conformance._harness.observers import MEANWHILE, has_other_threads, read_beside
 from dengine_sm.conformance._harness.overlap import overlap
 from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.storage._model import MismatchError, ModelledEngine
+from dengine_sm.storage._model import Changes, MismatchError, ModelledEngine
 from dengine_sm.storage.engine import Engine
 
 _Values = Sequence[bytes | None]
 _Read = Callable[[Engine, Sequence[bytes], Sequence[_Values]], None]
 
-_OVERWRITE, _DELETE, _INSERT = (b"old", b"new"), (b"old", None), (None, b"new")
+_CHANGES = (b"old", b"new"), (b"old", None), (None, b"new")
+"""The values of a row before and after an overwrite, a deletion and an insertion."""
 
 
 def _get(engine: Engine, keys: Sequence[bytes], allowed: Sequence[_Values]) -> None:
@@ -35,76 +37,72 @@ def _view(engine: Engine, keys: Sequence[bytes], allowed: Sequence[_Values]) -> 
         raise MismatchError("a view during a write", "all of the write, or none of it", observed)
 
 
-_RACES: Sequence[tuple[_Read, bool, tuple[bytes | None, bytes | None]]] = [
-    *((_get, False, change) for change in (_OVERWRITE, _DELETE, _INSERT)),
-    (_get, True, _OVERWRITE),
-    (_view, True, _OVERWRITE),
-    (_view, False, _OVERWRITE),
-    *((read, True, change) for read in (_get, _view) for change in (_DELETE, _INSERT)),
-    *((_view, False, change) for change in (_DELETE, _INSERT)),
-]
-"""Each race has its read, whether the write is paused instead of the read, and the values of its
-rows before and after the write. `quick` runs the first half.
-"""
+def _get_and_view(engine: Engine, keys: Sequence[bytes], allowed: Sequence[_Values]) -> None:
+    _get(engine, keys, allowed)
+    _view(engine, keys, allowed)
 
 
-def paused_calls(trial: Trial, engine: ModelledEngine) -> None:
-    """Let a write overtake a read at each step of the read, and the reverse; then read again.
+def paused_reads(trial: Trial, engine: ModelledEngine) -> None:
+    """Let each kind of write overtake a read at each step of the read; then read again.
 
     Each attempt has rows of its own, which no read has put into a cache yet.
     """
     most = trial.if_fast(trial.effort(30, 120, 600))
-    races = _RACES[: trial.effort(len(_RACES) // 2, len(_RACES), len(_RACES))]
+    races = [*product((_get, _view), _CHANGES)][: trial.effort(4, 6, 6)]
     pairs = [
-        [[b"%02d %03d %d" % (race, attempt, row) for row in (1, 2)] for attempt in range(most + 2)]
+        [[b"%d %03d %d" % (race, attempt, row) for row in (1, 2)] for attempt in range(most + 2)]
         for race in range(len(races))
     ]
-    for (*_, (old, _)), of_race in zip(races, pairs, strict=True):
+    for (_, (old, _)), of_race in zip(races, pairs, strict=True):
         engine.write({key: old for keys in of_race for key in keys if old})
     if trial.subject.is_durable:
         engine.reopen()  # a write may fill a cache too
     with ThreadPoolExecutor(1) as thread:
-        for (read, pauses_write, (_, new)), of_race in zip(races, pairs, strict=True):
-            attempt = partial(_race, engine, thread, read, pauses_write, new)
-            attempt(of_race.pop(), 0)  # the first call of a thread may take more steps
-            steps = attempt(of_race.pop(), 0) or most
+        for (read, (_, new)), of_race in zip(races, pairs, strict=True):
+            attempt = partial(_race, engine, thread, read)
+            # The first call in a thread may take more steps than later calls.
+            steps = [attempt(dict.fromkeys(of_race.pop(), new), 0) for _ in range(2)][-1] or most
             # Begin at the end, where a read fills its cache.
             for step in range(steps, 0, -steps // most):
-                attempt(of_race.pop(), step)
+                attempt(dict.fromkeys(of_race.pop(), new), step)
+
+
+def paused_writes(trial: Trial, engine: ModelledEngine) -> None:
+    """Read at each step of each kind of write; then read again.
+
+    The later writes are large enough to make an engine move its buffer into a file, or merge files.
+    """
+    keys, rng = [b"a 1", b"a 2"], trial.rng
+    large = [trial.if_fast(count) for count in (300, 1200, 5000) for _ in range(6)]
+    counts = [0, 0, 0, *large[: trial.effort(1, len(large), len(large))]]
+    with ThreadPoolExecutor(1) as thread:
+        for number, count in enumerate(counts):
+            rows = dict.fromkeys(keys, None if number == 1 else b"%d" % number)
+            rows |= {b"b %d" % at: rng.randbytes(1000) for at in range(count)}
+            _race(engine, thread, _get_and_view, rows, None)
 
 
 def _race(
-    engine: ModelledEngine,
-    thread: Executor,
-    read: _Read,
-    pauses_write: bool,
-    new: bytes | None,
-    keys: Sequence[bytes],
-    step: int,
+    engine: ModelledEngine, thread: Executor, read: _Read, rows: Changes, step: int | None
 ) -> int:
-    """Overlap a read and a write of some keys; return the number of steps of the paused call.
+    """Overlap a write and a read of its first two rows; return the steps of the paused call.
 
-    Without other threads, the write follows the read, and the result is 0.
+    The read is paused at `step`; with None, the write is paused at every step. Without other
+    threads, the write follows the read, and the result is 0.
     """
-    rows, steps = dict.fromkeys(keys, new), 0
+    keys, steps = [*rows][:2], 0
     allowed = [[*map(of.get, keys)] for of in (engine.rows, rows)]
-    name = f"Engine.get({keys[0]!r})" if read is _get else "Engine.view() with its reads"
-    reading = partial(read_beside, name, read, engine.engine, keys, allowed)
+    reading = partial(read_beside, "a read", read, engine.engine, keys, allowed)
+    names = {_get: "Engine.get", _view: "a view", _get_and_view: "Engine.get and a view"}
     if not has_other_threads():
+        engine.note(f"a read of {keys[0]!r} with {names[read]}")
         reading()
-    elif pauses_write:
-        engine.note(f"{MEANWHILE}{name} runs in the middle of the next write")
+        engine.write(rows)
+    elif step is None:
+        engine.note(f"{MEANWHILE}{keys[0]!r} is read with {names[read]} during the next write")
+        steps = overlap(thread, partial(engine.write, rows), step, reading)[1]
     else:
-        engine.note(f"{MEANWHILE}{name} begins before the next write, and ends after it")
-    # The model's own `write` is avoided, because its steps would count too.
-    writing = partial(engine.method(engine.engine, "write", repr(rows)), dict(rows))
-    if has_other_threads():
-        paused, meanwhile = (writing, reading) if pauses_write else (reading, writing)
-        steps = overlap(thread, paused, step, meanwhile)[1]
-    else:
-        writing()
-    for key in keys:
-        engine.rows.pop(key, None)
-    engine.rows |= dict.fromkeys(keys, new) if new else {}
+        engine.note(f"{MEANWHILE}the next write overtakes a read of {keys[0]!r} with {names[read]}")
+        steps = overlap(thread, reading, step, partial(engine.write, rows))[1]
     engine.get(keys)
     return steps

@@ -7,6 +7,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Executor
+from queue import SimpleQueue
 from types import FrameType
 from typing import TypeVar
 
@@ -19,27 +20,33 @@ holds. Several short waits, unlike a long one, do not all pass while the process
 
 
 def overlap(
-    thread: Executor, paused: Callable[[], T], step: int, meanwhile: Callable[[], object]
+    thread: Executor, paused: Callable[[], T], step: int | None, meanwhile: Callable[[], object]
 ) -> tuple[T, int]:
     """Run `paused` in another thread, and stop it at one of its steps while `meanwhile` runs.
 
     A step is a call or a return within `paused`, counted from 1. In a loop, only the 1st, 2nd, 4th,
     8th and so on of the passes count. If `paused` ends before that step, `meanwhile` runs after it.
+    If `step` is None, `meanwhile` runs at every step, unless its previous run is still waiting.
 
     Returns:
         The result of `paused`, and the number of its steps.
     """
-    has_stopped, has_begun, has_ended = (threading.Event() for _ in range(3))
+    stops, has_begun, is_idle = SimpleQueue[bool](), threading.Semaphore(0), threading.Event()
     passes: Counter[object] = Counter()
-    steps = 0
+    steps, has_run = 0, False
 
     def count(frame: FrameType, event: str, _: object) -> None:
         nonlocal steps
         passes[place := (frame.f_code, frame.f_lasti, event)] += 1
-        if passes[place].bit_count() == 1 and (steps := steps + 1) == step:
-            has_stopped.set()
-            has_begun.wait()
-            any(has_ended.wait(_WAIT_S) for _ in range(_WAITS))
+        if (
+            passes[place].bit_count() == 1
+            and step in (steps := steps + 1, None)
+            and is_idle.is_set()
+        ):
+            is_idle.clear()
+            stops.put(True)
+            has_begun.acquire()
+            any(is_idle.wait(_WAIT_S) for _ in range(_WAITS))
 
     def run() -> T:
         sys.setprofile(count)
@@ -47,14 +54,18 @@ def overlap(
             return paused()
         finally:
             sys.setprofile(None)
-            has_stopped.set()
+            stops.put(False)
 
+    is_idle.set()
     running = thread.submit(run)
     try:
-        has_stopped.wait()
-        has_begun.set()
-        meanwhile()
+        while stops.get():
+            has_begun.release()
+            meanwhile()
+            has_run = True
+            is_idle.set()
     finally:
-        has_begun.set()
-        has_ended.set()
+        has_begun.release()  # after a KeyboardInterrupt, the other thread must not wait for ever
+    if not has_run:
+        meanwhile()
     return running.result(), steps
