@@ -93,7 +93,11 @@ def _race(
     keys, steps = [*rows][:2], 0
     allowed = [[*map(of.get, keys)] for of in (engine.rows, rows)]
     reading = partial(read_beside, "a read", read, engine.engine, keys, allowed)
-    names = {_get: "Engine.get", _view: "a view", _get_and_view: "Engine.get and a view"}
+    names: dict[_Read, str] = {
+        _get: "Engine.get",
+        _view: "a view",
+        _get_and_view: "Engine.get and a view",
+    }
     if not has_other_threads():
         engine.note(f"a read of {keys[0]!r} with {names[read]}")
         reading()
