@@ -202,6 +202,24 @@ def _require(login: Login, rights: Iterable[Right]) -> set[Right]:
 # Checking calls
 
 
+class _NewestContext(ssl.SSLContext):
+    """Hands each new connection to the context with the newest TLS files.
+
+    A listener keeps one context, and a context forgets neither a CA nor its clients' sessions.
+    """
+
+    newest: ssl.SSLContext
+
+    @classmethod
+    def of(cls, first: ssl.SSLContext) -> _NewestContext:
+        context = cls(ssl.PROTOCOL_TLS_SERVER)
+        context.newest = first
+        return context
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        return self.newest.wrap_bio(*arguments, **options)
+
+
 class Access:
     """Encrypts connections and checks calls, as the settings and the users of a node say.
 
@@ -227,9 +245,7 @@ class Access:
         """
         self._use(Users())
         self._seen = self._versions()
-        self.ssl_context = self._newest_context = self._new_context() if settings.tls_cert else None
-        if self.ssl_context is not None:
-            self.ssl_context.sni_callback = self._use_newest_context
+        self.ssl_context = _NewestContext.of(self._new_context()) if settings.tls_cert else None
 
     # Users
 
@@ -278,20 +294,16 @@ class Access:
         context.set_alpn_protocols(["h2", "http/1.1"])
         return context
 
-    def _use_newest_context(self, connection: Any, *_: object) -> None:
-        """Switch a new connection to the newest files; a context cannot forget a CA."""
-        connection.context = self._newest_context
-
     def _versions(self) -> list[tuple[int, int]]:
-        """Return the modification time and inode of the certificate, key and CA files.
+        """Return the time of the last change and the inode of the certificate, key and CA files.
 
-        `follow_files` compares them to notice a rotation.
+        `follow_files` compares them to notice a rotation, or a corrected mode or owner.
         """
         versions, settings = [], self._settings
         for name in (settings.tls_cert, settings.tls_key, settings.tls_client_ca):
             with contextlib.suppress(OSError):  # TLS is off, or the file is being replaced
                 found = os.stat(name)
-                versions.append((found.st_mtime_ns, found.st_ino))
+                versions.append((found.st_ctime_ns, found.st_ino))
         return versions
 
     async def follow_files(self) -> None:
@@ -303,7 +315,7 @@ class Access:
                 continue
             self._seen = versions
             try:
-                self._newest_context = self._new_context()
+                self.ssl_context.newest = self._new_context()
             except ConfigError as exc:
                 logger.error("%s; what was read before stays in force", exc)
             else:
