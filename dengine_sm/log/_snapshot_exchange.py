@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dengine_sm._base.progress import WaitLog
 from dengine_sm.contract import LogId, SnapshotMetadata
-from dengine_sm.errors import DataLossError
+from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._header_keeper import HeaderKeeper
@@ -109,7 +109,15 @@ class SnapshotExchange:
         return (self._client.clock.elapsed_ms() - newest_ms) / 1000
 
     async def fetch(self, newer_than: LogId, directory: Path) -> SnapshotMetadata | None:
-        """Download the newest published snapshot."""
+        """Download the newest published snapshot; a failure counts as a failed read of the log."""
+        client, began_s = self._client, time.monotonic()
+        try:
+            return await self._fetch(newer_than, directory)
+        except CommitLogError as exc:
+            client.outage.failed("read", began_s, f"{client.store.name}: {exc}")
+            raise
+
+    async def _fetch(self, newer_than: LogId, directory: Path) -> SnapshotMetadata | None:
         manifest = self._client.manifest
         while True:
             self._follower.published = published = await manifest.published()

@@ -211,6 +211,7 @@ def nats(directory, *, asks_for_certificates=False):
             "permission": refusal(user, f"{user}, permissions: {{ publish: other }}"),
             "subscription": refusal(user, f"{user}, permissions: {{ subscribe: other }}"),
             "limit": refusal("max_payload", "max_connections: -1\nmax_payload"),
+            "subscriptions": refusal(account, f"{account}, limits: {{ max_subscriptions: 1 }}"),
             "error": refusal(account, "jetstream: disabled"),
         }
         url = f"nats+tls://{{login}}@127.0.0.1:{servers.port + 10}/{{name}}?tls_ca={{ca}}"

@@ -154,6 +154,18 @@ async def test_refused_logins_back_off_while_a_call_waits(engine, name, tmp_path
             assert count <= 3 + math.log2(took_s / 0.1 + 1) + took_s // 5
 
 
+async def test_logins_back_off_if_nats_ends_each_connection(name, tmp_path, cache):
+    with guarded_logs.nats(tmp_path) as log:
+        async with connect_async(Sum, log.url(name), timeout_s=NEVER_S).serve() as service:
+            counts = service._dispatcher().worker.node._core.log.store.servers.client.stats
+            with log.refusals["subscriptions"](name):
+                began_s = time.monotonic()
+                await until_async(lambda: counts["reconnects"] >= 4)
+
+                assert time.monotonic() - began_s > 1  # the pauses are 0.2, 0.4 and 0.8 s
+            assert await service.execute(b"add 1") == b"1"
+
+
 @pytest.mark.parametrize("engine", usually(REFUSED_LOGIN, "etcd", "nats"))
 async def test_renewed_certificates_are_read_again(engine, name, tmp_path, cache, caplog):
     def copy(length=None):

@@ -12,6 +12,7 @@ from support.shared_nodes import PUT, node_of
 
 from dengine_sm import CommitLogError, CorruptionError, DataLossError
 from dengine_sm.log import _logins
+from dengine_sm.log._outage import noted_cause
 from dengine_sm.log.store import MissingLogError
 from dengine_sm.plugin_support import LoginBackoff, TlsFiles
 
@@ -19,7 +20,7 @@ from dengine_sm.plugin_support import LoginBackoff, TlsFiles
 class Refusing(Unsynced):
     """Raises `error` from the methods that `refused` names, and notes each refusal."""
 
-    error = CommitLogError("denied", is_lasting=True)
+    error = None
 
     def __init__(self, path):
         super().__init__(path)
@@ -28,7 +29,7 @@ class Refusing(Unsynced):
     def check(self, method):
         if method in self.refused:
             self.refusals.append(method)
-            raise self.error
+            raise self.error or CommitLogError(f"{method} is denied", is_lasting=True)
 
     async def read(self, after):
         records = await super().read(after)
@@ -76,8 +77,10 @@ async def test_a_node_that_falls_behind_a_purge_outlasts_each_refusal(tmp_path, 
                 await other.propose(PUT)
                 await other.take_snapshot()
 
-        for method in "read", "read_manifest", "read_blob":
+        store.refused.remove("read")
+        for method in "read_manifest", "read_blob":
             await until_async(lambda method=method: store.refusals.count(method) > 1)
+            assert noted_cause(tmp_path / "a").endswith(f"{method} is denied")
             store.refused.remove(method)
 
         await until_async(lambda: node._core.applier.applied.index >= 3)

@@ -312,15 +312,15 @@ class Applier:
             raise cause
         self._rebuilt_at = self.applied.index
         self._proposer.pause("the state had to be rebuilt")
-        reason, until = str(cause), max(self.applied.index, self._log.last_log_id.index)
+        until, level = max(self.applied.index, self._log.last_log_id.index), logging.WARNING
         while True:
             try:
-                await self._manager.rebuild(reason, until)
+                await self._manager.rebuild(str(cause), until, level)
                 break
             except CommitLogError as exc:  # the rebuild downloads a shared log's snapshot first
                 if not (is_outage(exc) and self._proposer.is_accepting):
                     raise
-                reason = f"{cause}; the last attempt has failed: {exc}"
+                level = logging.DEBUG  # the log reports its outage itself
                 await asyncio.sleep(_RETRY_S)
         self._damage = None
 

@@ -6,6 +6,7 @@ The library counts seconds, so a message that takes longer than its pings allow 
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import ssl
 import time
@@ -23,7 +24,7 @@ from dengine_sm.plugin_support import LoginBackoff, TlsFiles
 PING_S = 1.0
 _QUEUED_S = 0.1
 """A ping that takes longer has waited in a queue, and so may an answer."""
-_LONGEST_S = 3600
+_LONGEST_S, _STABLE_S = 3600, 5.0
 _SHORTEST_WAIT_S = 0.2
 _LARGE_BYTES = 32 << 10
 _RATES = 16e3, 2e6
@@ -65,6 +66,7 @@ class Link(Client):
         self._logins = defaultdict[str, LoginBackoff](LoginBackoff)
         self._refusal = ""
         """Why a server has refused or ended a login; empty once another login is accepted."""
+        self._logged_in_s = math.inf
         self.tls_files: TlsFiles | None = None
         self._denials: dict[str, str] = {}
         """What the server has said of a subject, until a request has raised it."""
@@ -122,8 +124,10 @@ class Link(Client):
             if isinstance(exc, PermissionError):  # the library would never connect again
                 raise ConnectionError(str(exc)) from exc
             raise
-        # With TLS 1.3, a server that refuses the certificate may only close the connection.
-        self._note_login(None if self.is_connected else ConnectionError())
+        if self.is_connected:
+            self._refusal, self._logged_in_s = "", time.monotonic()
+        else:  # with TLS 1.3, a server that refuses the certificate may only close the connection
+            self._note_login(ConnectionError())
 
     def _note_login(self, refusal: Exception | None) -> None:
         assert self._current_server is not None
@@ -142,6 +146,11 @@ class Link(Client):
         await super()._send_ping(future)
 
     async def _attempt_reconnect(self) -> None:
+        # A login does not end the back-off, because a server may close the connection right after
+        # it, as at its max_subscriptions.
+        if time.monotonic() > self._logged_in_s + _STABLE_S:
+            self._logins.clear()
+        self._logged_in_s = math.inf
         self.abort()
         await super()._attempt_reconnect()
 

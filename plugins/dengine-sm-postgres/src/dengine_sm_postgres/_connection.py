@@ -279,24 +279,25 @@ def _key_file(parameters: Mapping[str, str]) -> Path:
 def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
     """Name the client's key; copy one that others may read, which 0.3.0 took and libpq refuses."""
     key = _key_file(parameters)
-    if not os.access(key, os.R_OK) or not key.stat().st_mode & 0o077:
+    if not (os.access(key, os.R_OK) and _is_too_open(key.stat())):
         yield {"sslkey": str(key)}
         return
-    with _private_file() as path:
-        Path(path).write_bytes(key.read_bytes())
-        yield {"sslkey": path}
+    try:
+        directory = tempfile.gettempdir()
+    except OSError:
+        text = f"others may read the private key {key}; give it the mode 0600, or set TMPDIR"
+        raise ServerError(text, "28000") from None
+    with tempfile.NamedTemporaryFile(buffering=0, dir=directory) as copy:
+        copy.write(key.read_bytes())
+        try:
+            yield {"sslkey": copy.name}
+        except ServerError as exc:
+            raise ServerError(str(exc).replace(copy.name, str(key)), exc.sqlstate) from None
 
 
-@contextmanager
-def _private_file() -> Iterator[str]:
-    """Yield the path of an empty file; in memory if possible, since a container may lack `/tmp`."""
-    if not (hasattr(os, "memfd_create") and os.access("/proc/self/fd", os.R_OK)):
-        with tempfile.NamedTemporaryFile() as file:
-            yield file.name
-        return
-    with open(os.memfd_create("sslkey"), "rb") as memory:
-        os.fchmod(memory.fileno(), 0o600)
-        yield f"/proc/self/fd/{memory.fileno()}"
+def _is_too_open(key: os.stat_result) -> bool:
+    """Tell whether libpq refuses a key's mode. The group may read root's key, as in Kubernetes."""
+    return bool(key.st_mode & (0o037 if key.st_uid == 0 else 0o077))
 
 
 async def _establish(pending: PGconn | PGcancelConn, poll: Callable[[], int]) -> bool:

@@ -61,7 +61,7 @@ The server has no timeout for that state. Their transactions are rolled back, an
 _PROBE_S, _STALLED_S, _IDLE_PROBE_S = 0.1, 0.25, 5.0
 _FIRST_LIMIT_S, _EXAMINED_STALL_S, _REPORTED_STALL_S, _REPORT_AGAIN_S = 5.0, 1.0, 2.0, 60.0
 _CONNECT_S, _FIRST_CONNECT_S, _PROBE_LIMIT_S = 3.0, 10.0, 3.0
-_AFTER_UNKNOWN_S = 0.5
+_AFTER_UNKNOWN_S, _AFTER_POOLER_S = 0.5, 2.0
 _CONNECTIONS, _IDLE_CONNECTIONS, _SURPLUS_S = 5, 2, 2.0
 
 logger = logging.getLogger("dengine_sm.log")
@@ -297,11 +297,14 @@ class Primary:
         except _FAILURES as exc:
             self._problems[name][address] = exc
             self._drop_refused_settings(name, exc)
-            if not all(self._problems[name].values()):
-                return
+            if all(self._problems[name].values()):
+                self._unasked.discard(name)
+            # A pooler accepts this node's login, and reports its own refused login only afterwards.
+            if "server login has been failing" in str(exc):
+                await asyncio.sleep(_AFTER_POOLER_S)  # no other probe begins meanwhile
         else:
             self._problems[name][address] = None
-        self._unasked.discard(name)
+            self._unasked.discard(name)
 
     def _drop_refused_settings(self, name: str, error: Exception) -> None:
         """Go on without the settings: libpq sends them in `options`, which a pooler may refuse.
