@@ -4,6 +4,8 @@ _suite.py           StateMachineTests, the class to inherit from
 workload.py         the commands that the kit applies, and how it reads the state
 _checks/            a check for each clause of that contract
 _first_pass/        the cheap part of each clause, which runs first and names the cause
+_guided/            a search that follows the author's code, and feeds answers into later commands
+_coverage/          counts the statements of the author's code, and names those that never ran
 _harness/           one run of a check: the subject under test, its findings, and the verdict
 _faults/            kills, power loss, full disks, damaged files, the detector of nondeterminism
 _fuzz/              hostile commands, reloads and hash seeds, with the workload's own commands

@@ -19,6 +19,7 @@ from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.read import ReadChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._checks.start import StartChecks
+from dengine_sm.conformance._coverage.fixture import counting_lines
 from dengine_sm.conformance._first_pass.causes import causes_for
 from dengine_sm.conformance._harness.base_trial import profile_and_seed, refuse_replacing
 from dengine_sm.conformance._harness.subject import (
@@ -73,9 +74,6 @@ class Fixtures:
         places = os.environ.get(EARLIER_VARIABLE, "").splitlines()
         earlier = [*getattr(self, "earlier_versions", ()), *map(earlier_version, places)]
         subject = attrs.evolve(self._adapted(request, subject), earlier_versions=earlier)
-        if subject.load:
-            # The fork server loads in the background, while the first checks run without it.
-            conformance_server(subject.load)
         option = request.config.getoption
         name, options = (
             option("--dengine-sm-state-machine"),
@@ -90,7 +88,11 @@ class Fixtures:
             trial = Trial(subject, profile, Path(root), seed, conformance_server)
             trial.report_to(request, request.function.clause, plugin)
             trial.run_check = causes_for(request.node).run
-            yield trial
+            with counting_lines(trial, request.node, conformance_server):
+                if trial.subject.load:
+                    # The fork server loads in the background, while the first checks run.
+                    conformance_server(trial.subject.load)
+                yield trial
 
 
 class StateMachineTests(  # pytest runs the tests of the last base first

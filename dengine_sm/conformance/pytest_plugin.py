@@ -202,6 +202,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     # Each worker of pytest-xdist reports the same counts, so duplicate lines are removed.
     exercised = [line for tests, _, one in reported("exercised") for line in _exercised(tests, one)]
     section("exercised by the short histories", [*dict.fromkeys(exercised)], yellow=False)
+    section("lines that never ran, so no check has tested them", [*_never_ran(terminalreporter)])
     section(
         "commands and queries that never succeeded",
         [
@@ -234,6 +235,23 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         ],
         yellow=False,
     )
+
+
+def _never_ran(terminalreporter: pytest.TerminalReporter) -> Iterator[str]:
+    """Yield the author's lines that never ran, for each test class that has no failure."""
+    from dengine_sm.conformance._coverage.never_ran import PROPERTY, never_ran, summary_lines
+
+    stats, reports = terminalreporter.stats, dict[tuple[str, str], list[Any]]()
+    failed = {one.nodeid.rpartition("::test")[0] for one in stats.get("failed", ())}
+    for report in stats.get("", ()):  # the lines are known only after the teardown
+        properties = dict(getattr(report, "user_properties", ()))
+        tests = report.nodeid.rpartition("::test")[0]
+        if {"clause", "reproduce", PROPERTY} <= properties.keys() and tests not in failed:
+            lines = properties[PROPERTY]
+            reports.setdefault((tests, lines["of"]), []).append(lines["statements"])
+    for (tests, _), statements in reports.items():
+        for line in summary_lines(never_ran(statements) or ()):
+            yield f"{tests.rpartition('::')[2]}: {line}"
 
 
 def _exercised(tests: str, counts: dict[str, Any]) -> Iterator[str]:

@@ -213,7 +213,7 @@ class SavesOnePage(Shelf):
     """Only a check with a large state finds this, and the first of those is SNAP-1's."""
 
     def save(self, path):
-        path.write_text(json.dumps([dict(sorted(self.counts.items())[:100]), self.orders]))
+        path.write_text(json.dumps([dict(sorted(self.counts.items())[:700]), self.orders]))
 
 
 class Careless(Shelf):

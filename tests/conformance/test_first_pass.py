@@ -106,7 +106,6 @@ def first_pass(tmp_path, fork_server):
         with closing(
             Trial(ordinary.subject_of(name), "quick", tmp_path, seed, fork_server)
         ) as trial:
-            trial.shrinking_s = 600
             with trial.judging(""):
                 if finding := (first := FirstPass(trial, clauses)).run():
                     trial.keep([finding])
@@ -160,7 +159,7 @@ def test_a_correct_machine_passes_and_its_rejected_example_is_named(name, first_
         counts = first.summary()
         assert min(counts[key] for key in ("accepted", "rejected", "states", "snapshots")) > 20
         assert counts["never_accepted"][-1]["example"] == repr(getattr(ordinary, name).commands[-1])
-        assert first.warnings == {}
+        assert [*first.warnings] == ["DET-1"] * (name == "Till")  # it returns no answers
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ def trial_of(tmp_path, fork_server):
 @pytest.mark.parametrize("name", with_repeats(lives.HARMFUL, ["NamesItsFileAfterTheDirectory"]))
 def test_a_mistake_shows_on_the_node(name, trial_of):
     trial = trial_of(name)
-    trial.shrinking_s = 0
+    trial.shrinking_steps = 0
 
     with pytest.raises(pytest.fail.Exception, match=lives.HARMFUL[name].finding):
         CHECKS["DET-1"](None, trial)

@@ -207,7 +207,7 @@ def findings(tmp_path):
         tests = type("Tests", (MachineTests,), {"machine": machine, **members})
         subject = Subject(create or partial(Application, machine), Survives.NOTHING, tests.workload)
         trial = Trial(subject, "quick", Path(tempfile.mkdtemp(dir=tmp_path)))
-        trial.shrinking_s = 0.2
+        trial.shrinking_steps = 4000
         with pytest.raises(pytest.fail.Exception) as failed:
             check(tests(), trial)
         return str(failed.value)

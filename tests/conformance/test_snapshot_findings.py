@@ -28,7 +28,7 @@ class OwnChecksum(Notes):
 @pytest.fixture
 def trial(tmp_path):
     trial = Trial(Subject(OwnChecksum, Survives.NOTHING, Notes.workload), "quick", tmp_path)
-    trial.shrinking_s = 0
+    trial.shrinking_steps = 0
     return trial
 
 

@@ -38,7 +38,7 @@ class ShortTrial(Trial):
 
     def __init__(self, subject, root, server, expected=""):
         super().__init__(subject, "quick", root, server=server)
-        self.shrinking_s, self._expected = 0.0, expected
+        self.shrinking_steps, self._expected = 0, expected
 
     def keep(self, findings):
         super().keep(findings)

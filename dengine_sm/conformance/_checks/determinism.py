@@ -38,8 +38,8 @@ class DeterminismChecks:
           key-value limit.
 
         The check fails if a result, a read or a reproducible snapshot differs, if a call raises, or
-        if the node finds a state or a snapshot unusable. It then removes steps for a few seconds,
-        and prints the shortest history that still fails.
+        if the node finds a state or a snapshot unusable. It then removes steps, and prints
+        the shortest history that still fails.
 
         It also applies short histories under two other hash seeds (`standard`: four), to find
         answers that follow the order of a set. For a `Machine`, it only replays a log in another

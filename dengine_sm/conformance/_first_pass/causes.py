@@ -151,7 +151,7 @@ class Causes:
         """
         if self._found is None or clause not in _IN_FIRST_PASS or trial.logs_effects:
             return None
-        found, trial.clause = FirstPass(trial, {clause}).run(), clause
+        found, trial.clause = FirstPass(trial, {clause}).short_histories(), clause
         trial.findings.clear()
         other = f"{self._found.clause} is broken too, and may be the cause: {self._found.what}"
         return found and attrs.evolve(found, history=(*found.history, other))

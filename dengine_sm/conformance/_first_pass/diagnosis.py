@@ -6,7 +6,6 @@ clock makes every later comparison fail, and a query that changes the state spoi
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Container, Sequence
 from itertools import groupby, takewhile
 from typing import Any
@@ -22,12 +21,15 @@ from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.findings import Finding, Steps, differ, shown
+from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._harness.subject import query_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import ApplyResult, Entry
 from dengine_sm.entries import EntryBlock
 
 _PLAIN_TIME = Entry(0, 1, FIRST_TIME_MS, 1, b"")
+_MOST_READS = 400
+"""`with_reads` reads only around this many last entries, since reading a large state is slow."""
 
 
 class Diagnosis:
@@ -56,7 +58,7 @@ class Diagnosis:
         self._state: dict[str, Any] = {}
         self.states: list[dict[str, Any]] = []
         """The machine's state before the first entry and after each entry, as the answers of all
-        reads. The test `with_reads` fills this list.
+        reads. The test `with_reads` fills this list; early states of a long history are empty.
         """
 
     def run(self, tests: Sequence[_Test]) -> tuple[_Test, Finding] | None:
@@ -151,15 +153,16 @@ class Diagnosis:
         """Test that neither reads between the entries nor rejected commands change the state."""
         self._trial.clause, driver = self._clause_of_reads, case.open()
         case.history.append(f"another run also reads before each entry: {self._names(driver)}")
-        self.states, results = [driver.state()], []
+        unread = len(self.log) - _MOST_READS
+        self.states, results = [driver.state(self._reads) if unread <= 0 else {}], []
         for entry in self.log:
             results += driver.apply(EntryBlock.of([entry]))
-            self.states.append(driver.state())
+            self.states.append(driver.state(self._reads) if entry.index >= unread else {})
         what = "an earlier read changes"
         case.expect_same_results(f"{what} the result of an entry", self.log, self.results, results)
         case.expect_same(f"{what} a later answer", self._state, driver.state(self._reads))
         for at in () if case.findings or driver.has_deadlines else self.still_rejections():
-            if differ(*self.states[at : at + 2]):
+            if self.states[at] and differ(*self.states[at : at + 2]):
                 self._trial.clause, case.history = "APPLY-5", []
                 case.note_log([self.log[: at + 1]])
                 case.history.append(f"  which is rejected: {reason_of(results[at])}")
@@ -170,16 +173,15 @@ class Diagnosis:
     def still_rejections(self) -> list[int]:
         """Return the positions in `self.log` of the rejected commands that must change nothing.
 
-        Only rejections after the first accepted command count, and only until the log's time first
-        advances. An entry with a later time could change the state even though its command is
-        rejected, for example by letting something expire.
+        A rejection counts only after a command was accepted at the same time. The first entry with
+        a later time could change the state even though its command is rejected, for example by
+        letting something expire.
         """
-        places, has_begun = [], False
+        places, accepted_at = [], None
         for at, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
-            if (entry.time_ms, entry.elapsed_ms) != (self.log[0].time_ms, self.log[0].elapsed_ms):
-                break
-            places += [at] * (has_begun and not result.succeeded)
-            has_begun |= result.succeeded and bool(entry.data)
+            times = entry.time_ms, entry.elapsed_ms
+            places += [at] * (accepted_at == times and not result.succeeded)
+            accepted_at = times if result.succeeded and entry.data else accepted_at
         return places
 
     def in_chunks(self, case: Case) -> None:
@@ -239,33 +241,36 @@ def reason_of(result: ApplyResult) -> str:
     return shown(repr(result.value.decode(errors="replace"))) if result.value else "no reason given"
 
 
+def repeats(
+    trial: Trial, history: History, clauses: Container[str], test: _Test, finding: Finding
+) -> Finding | None:
+    """Return the finding of `test` on another history, if it breaks the clause of `finding`."""
+    tests = [Diagnosis.plain_run] * (test in _NEED_PLAIN_RUN) + [test]
+    found = Diagnosis(trial, history, clauses).run(tests)
+    return found[1] if found and (found[0], found[1].clause) == (test, finding.clause) else None
+
+
 def shortest(
     trial: Trial, history: History, clauses: Container[str], test: _Test, finding: Finding
 ) -> Finding:
     """Shrink the history in which `test` has failed; return the finding of the shortest one.
 
-    Shrinking ends after `trial.shrinking_s`. If an earlier test fails on the short history, that
-    test's finding is returned instead.
+    If an earlier test fails on the short history, that test's finding is returned instead.
     """
-    end_s = time.monotonic() + trial.shrinking_s
-    tests = [Diagnosis.plain_run] * (test in _NEED_PLAIN_RUN) + [test]
 
     def fails(steps: Steps) -> bool:
         nonlocal finding
-        if time.monotonic() >= end_s:
-            return False
-        found = Diagnosis(trial, attrs.evolve(history, steps=steps), clauses).run(tests)
-        if found is None or (found[0], found[1].clause) != (test, finding.clause):
-            return False
-        finding = found[1]
-        return True
+        found = repeats(trial, attrs.evolve(history, steps=steps), clauses, test, finding)
+        finding = found or finding
+        return found is not None
 
-    steps = divergence.shortened([*history.steps], fails)
+    steps = [*history.steps]
+    if not history.is_short:
+        steps = shortened(steps, fails, trial.shrinking_steps)
     for time_of in filter(None, [_PLAIN_TIME, *steps[:1]]):  # show times only if they matter
         if fails(still := [step and attrs.evolve(time_of, data=step.data) for step in steps]):
-            steps = still
+            steps = shortened(still, fails, trial.shrinking_steps // 4)
             break
-    steps = divergence.shortened(steps, fails)
     # In the longer history, an earlier test may have been left out, or have passed by chance.
     history = attrs.evolve(history, steps=steps)
     if earlier := Diagnosis(trial, history, clauses).run(

@@ -31,6 +31,8 @@ class History:
     """
     uses_processes: bool = False
     """Whether the history also gets the tests that need another process, which cost more time."""
+    is_short: bool = False
+    """Whether the history has been shrunk already."""
 
 
 class Histories:

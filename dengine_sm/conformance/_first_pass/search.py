@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import attrs
@@ -15,9 +16,11 @@ from dengine_sm.conformance._first_pass.diagnosis import (
     TESTS,
     Diagnosis,
     reason_of,
+    repeats,
     shortest,
 )
 from dengine_sm.conformance._first_pass.histories import Histories, History
+from dengine_sm.conformance._guided.search import GuidedSearch
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.findings import CLAUSES, Finding, describe_error, differ, shown
@@ -49,6 +52,21 @@ class FirstPass:
 
     def run(self) -> Finding | None:
         """Return the first finding, with the clause that it breaks; None if there is none."""
+        with self._trial.probes.inserted():
+            found = self.short_histories()
+            if found or self._trial.is_key_value or not self.tally.accepted:
+                return found
+            found = self.follow_the_code()
+        if len(answers := self.tally.answers) == 1 and len(self.tally.states) > 1:
+            self.warnings["DET-1"] = (
+                f"every accepted command has the answer {shown(next(iter(answers)) or None)}, so "
+                "hosts cannot notice by their answers that their states differ",
+                "return something that depends on the state, such as a total or a count",
+            )
+        return found
+
+    def short_histories(self) -> Finding | None:
+        """Do what `run` does, but without the search that follows the author's code."""
         trial = self._trial
         if clause := run_scenarios(trial):
             finding = attrs.evolve(trial.findings.popitem()[1], clause=clause)
@@ -67,18 +85,42 @@ class FirstPass:
             trial, History(failed[1].steps or history.steps), self._clauses, *failed
         )
 
-    def _test(self, history: History) -> Finding | None:
-        diagnosis = Diagnosis(self._trial, history, self._clauses)
+    def follow_the_code(self) -> Finding | None:
+        """Run the search that follows the author's code, whose probes must be inserted."""
+        search = GuidedSearch(self._trial)
+        for run, history in search.runs():
+            if history and (found := self._test(history, partial(search.shortened, run))):
+                return found
+            for answer in run.accepted_answers():
+                self.tally.note_answer(answer)
+            for query, error in run.query_errors:
+                # A varied query may be malformed, for which `ValueError` is a fair answer.
+                if not isinstance(error.__cause__, ValueError):
+                    self._warn_of_query(query, error)
+        for example, is_query in search.linked:
+            (self.tally.queries if is_query else self.tally.commands)[example] = None
+        return None
+
+    def _test(
+        self, history: History, shrink: Callable[[Callable[..., bool]], History] | None = None
+    ) -> Finding | None:
+        """Test a history against the clauses. `shrink` knows a better way to remove its steps."""
+        trial, clauses = self._trial, self._clauses
+        diagnosis = Diagnosis(trial, history, clauses)
         tests = [one for one in TESTS if history.uses_processes or one not in IN_PROCESSES]
         if failed := diagnosis.run(tests):
             earlier = [one for one in [*TESTS][: [*TESTS].index(failed[0])] if one not in tests]
-            return shortest(
-                self._trial, history, self._clauses, *(diagnosis.run(earlier) or failed)
-            )
+            test, finding = diagnosis.run(earlier) or failed
+            if shrink:
+                short = shrink(lambda one: bool(repeats(trial, one, clauses, test, finding)))
+                if found := repeats(trial, short, clauses, test, finding):
+                    history, finding = attrs.evolve(short, is_short=True), found
+            return shortest(trial, history, clauses, test, finding)
         for entry, result in zip(diagnosis.log, diagnosis.results, strict=False):
             if entry.data:
-                self.tally.count(entry.data, None if result.succeeded else reason_of(result))
-        self.tally.states.update(hash(repr(state)) for state in diagnosis.states)
+                reason = None if result.succeeded else reason_of(result)
+                self.tally.count(entry.data, reason, result.value)
+        self.tally.states.update(hash(repr(state)) for state in diagnosis.states if state)
         self.tally.snapshots += history.steps.count(None)
         if diagnosis.states[1:] and not self._trial.is_key_value:
             self._look_for_warnings(diagnosis)
@@ -124,17 +166,21 @@ class FirstPass:
         """
         for query in self._trial.workload.queries:
             (name,) = query_reads([query])
-            if any(state[name] is not QueryError for state in states):
+            if any(state[name] is not QueryError for state in states if state):
                 self.tally.queries[query] = None
             try:
                 driver.machine.handle_query(query)
             except QueryError as exc:
                 self.tally.queries.setdefault(query, shown(repr(str(exc))))
-                # The adapter turns any exception into a `QueryError` that begins with the name of
-                # its cause. A `QueryError` that the author raises does not.
-                if (cause := exc.__cause__) and str(exc).startswith(type(cause).__name__):
-                    what = f"the query {shown(query)} raises {describe_error(cause)}"
-                    self.warnings.setdefault("READ-5", (what, "raise Rejected if that is meant"))
+                self._warn_of_query(query, exc)
+
+    def _warn_of_query(self, query: bytes, error: QueryError) -> None:
+        # The adapter turns any exception into a `QueryError` that begins with the name of its
+        # cause. A `QueryError` that the author raises does not.
+        cause = error.__cause__
+        if "READ-5" not in self.warnings and cause and str(error).startswith(type(cause).__name__):
+            what = f"the query {shown(query)} raises {describe_error(cause)}"
+            self.warnings["READ-5"] = what, "raise Rejected if that is meant"
 
     def summary(self) -> dict[str, Any]:
         """Return what the short histories have covered, for the field `exercised` of the report.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import attrs
 
@@ -11,13 +10,12 @@ from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.findings import Finding, Steps
 from dengine_sm.conformance._harness.replicas import RESTARTED, Replicas
+from dengine_sm.conformance._harness.shrinking import shortened as shortened
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 
-T = TypeVar("T")
-
-_MOST_REPLAYS = 200
+_MOST_BLAMED = 20
 _RENEWAL: Sequence[Entry | None] = [None]
 
 
@@ -34,19 +32,6 @@ def run_on_replicas(
         singles = [entry for step in steps for entry in step or _RENEWAL]
         trial.keep([_explained(case, singles, reads) or case.findings[0]])
     trial.discard()
-
-
-def shortened(steps: list[T], fails: Callable[[list[T]], object]) -> list[T]:
-    """Shrink a list of steps by removing ever smaller runs, as long as `fails` stays true."""
-    size, end = max(len(steps) // 2, 1), len(steps)
-    for _ in range(_MOST_REPLAYS):
-        start = max(end - size, 0)
-        if fails(fewer := steps[:start] + steps[end:]):
-            steps = fewer
-        if start == 0 and size == 1:
-            break
-        size, end = (size, start) if start else (size // 2, len(steps))
-    return steps
 
 
 def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Finding | None:
@@ -72,7 +57,7 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
     # A rejected command can be the cause only if the replicas were reloaded after it, and so have
     # lost what it left in memory.
     renewed = max((at for at, step in enumerate(steps) if step is None), default=0)
-    for at, entry in rejected.items():
+    for at, entry in [*rejected.items()][-_MOST_BLAMED:]:
         without = [*steps[:at], attrs.evolve(entry, data=b""), *steps[at + 1 :]]
         if finding and at < renewed and replay(trial, without, reads)[0] is None:
             what = f"a rejected command left something in memory: {finding.what}"

@@ -11,12 +11,12 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from dengine_sm.conformance._fuzz.divergence import shortened
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.findings import Finding
+from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._harness.trial import Trial, entries_in
 from dengine_sm.contract import ApplyResult, LogId
 from dengine_sm.entries import EntryBlock
 
@@ -33,9 +33,10 @@ def vary_the_hash_seed(trial: Trial) -> None:
             sweeps = at_once(*(kind[:100] for kind in trial.rng.choices(trial.kinds, k=16)))
             chunks = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]
             if found := _compare(trial, hash_seed, chunks):
-                fails = partial(_compare, trial, hash_seed)
-                singles: Chunks = [[entry] for chunk in shortened(chunks, fails) for entry in chunk]
-                trial.keep(fails(shortened([*singles], fails)) or found)
+                fails, steps = partial(_compare, trial, hash_seed), trial.shrinking_steps
+                fewer = shortened(chunks, fails, steps, entries_in)
+                singles = [[entry] for chunk in fewer for entry in chunk]
+                trial.keep(fails(shortened(singles, fails, steps)) or found)
                 return
 
 

@@ -36,6 +36,8 @@ machine's refusal of one character does not hide a fault with another.
 ODD_KEYS = [text.encode(errors="surrogatepass") for text in _ODD_TEXTS]
 _OTHERS: tuple[Any, ...] = (None, True, [], {}, [1, "a"], [[]], {"a": {}}, "NaN", "x" * 70_000)
 _VALUES = (*_NUMBERS, *_TEXTS, *_OTHERS)
+ODD_VALUES = (*_NUMBERS, *_TEXTS, *_ODD_TEXTS, *_OTHERS[:-1])
+"""Short values of any type that a machine may not expect."""
 _NUMERAL = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")
 _NUMERALS = ("1e30", "Infinity", "-1", "9" * 5000, "sNaN", "1e-30", "1e999999999")
 _DAY = re.compile(r"\d{4}-\d\d-\d\d")

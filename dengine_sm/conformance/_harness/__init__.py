@@ -7,6 +7,7 @@ trial.py        Trial: a run on a state machine, and the decorator `check`
 case.py         Case: one history within a Trial
 calls.py        the lines that show a history in a finding
 source.py       the lines of the plugin's source code that a finding points to
+shrinking.py    removes steps from a failing history
 calendar.py     the wall-clock times of entries
 tally.py        counts what a run has exercised
 subject.py      the state machine under test

@@ -16,6 +16,8 @@ class Tally:
     snapshots: int = 0
     states: set[int] = attrs.Factory(set)
     """A hash of each distinct state."""
+    answers: set[bytes] = attrs.Factory(set)
+    """Up to two distinct answers of accepted commands."""
     commands: dict[bytes, str | None] = attrs.Factory(dict)
     """For each command, the reason for its first rejection, or None if it was ever accepted."""
     queries: dict[bytes, str | None] = attrs.Factory(dict)
@@ -23,12 +25,19 @@ class Tally:
     answered.
     """
 
-    def count(self, command: bytes, reason: str | None) -> None:
+    def count(self, command: bytes, reason: str | None, answer: bytes | None = None) -> None:
         """Count a command as rejected for `reason`, or as accepted if `reason` is None."""
+        if reason is None:
+            self.note_answer(answer)
         self.accepted += reason is None
         self.rejected += reason is not None
         if reason is None or command not in self.commands:
             self.commands[command] = reason
+
+    def note_answer(self, answer: bytes | None) -> None:
+        """Note the answer of an accepted command."""
+        if len(self.answers) < 2:
+            self.answers.add(answer or b"")
 
     def summary(self) -> dict[str, Any]:
         """Return the counts of commands, states and snapshots, for the report's field `exercised`.

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-import math
 import shutil
-import time
 import timeit
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -22,12 +20,19 @@ from hypothesis.strategies import SearchStrategy
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.load import survival_text
+from dengine_sm.conformance._coverage.authors_code import classes_of
+from dengine_sm.conformance._coverage.probes import Probes
 from dengine_sm.conformance._fuzz.example_commands import Example, at_once, by_kind, find_examples
 from dengine_sm.conformance._fuzz.variations import varied
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.findings import Finding, shown, shown_command
 from dengine_sm.conformance._harness.fork_server import ForkServer, Process
+from dengine_sm.conformance._harness.shrinking import (
+    SHRINKING_STEPS,
+    STEPS_OF_AN_ATTEMPT,
+    shortened,
+)
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
 from dengine_sm.conformance._harness.source import source_of
 from dengine_sm.conformance._harness.subject import Subject, engine_of
@@ -45,6 +50,8 @@ _WAITS_MS = (0, 0, 0, 1, 9, 10, 1000, 3_600_000)
 MOST_FINDINGS = 10
 _SMALL_BYTES = 4096
 _SLOW_READ_S = 0.002
+_STEPS_OF_A_DRAW = 250
+"""Hypothesis takes as long to draw a simpler history as a machine takes for this many entries."""
 
 
 class Trial(BaseTrial):
@@ -72,8 +79,8 @@ class Trial(BaseTrial):
         pytest fixture `trial` replaces it by `Causes.run`, so that one mistake in a plugin fails
         only one test.
         """
-        self.shrinking_s = 2.0
-        """The time to look for a shorter history, for each finding."""
+        self.shrinking_steps = SHRINKING_STEPS
+        """The steps that one search for a shorter history may replay."""
         self._numbers = itertools.count(1)
         self._server = server
         self._seeded: dict[int, ForkServer] = {}
@@ -99,6 +106,11 @@ class Trial(BaseTrial):
         with Case(self) as case:
             return case.open(start=False).machine
         return None  # the check will report the error
+
+    @functools.cached_property
+    def probes(self) -> Probes:
+        """The probes in the author's code. The checks of one test class share them."""
+        return Probes(classes_of(self.unstarted))
 
     @functools.cached_property
     def has_engine(self) -> bool:
@@ -305,33 +317,45 @@ class Trial(BaseTrial):
         self, run: Callable[[Case], None], commands: SearchStrategy[bytes]
     ) -> Finding | None:
         """Return a finding that is new to this trial, with its shortest history, or None."""
-        shortest: Finding | None = None
-        end_s = math.inf
+        shortest: tuple[Chunks, Finding] | None = None
+        budget = 0
 
-        def attempt(chunks: Chunks) -> None:
-            nonlocal shortest, end_s
-            if time.monotonic() > end_s:
-                raise _ShortEnoughError
+        def fails(chunks: Chunks) -> bool:
+            nonlocal shortest
             with Case(self, self.with_settings(chunks)) as case:
                 run(case)
             self.discard()
             for finding in case.findings:
                 if finding.what not in self.findings and (
-                    shortest is None or finding.what == shortest.what
+                    shortest is None or finding.what == shortest[1].what
                 ):
-                    shortest = finding
-                    end_s = min(end_s, time.monotonic() + self.shrinking_s)
-                    raise _FoundError
+                    if shortest is None or entries_in(chunks) <= entries_in(shortest[0]):
+                        shortest = chunks, finding
+                    return True
+            return False
+
+        def attempt(chunks: Chunks) -> None:
+            nonlocal budget
+            if budget <= 0:
+                raise _ShortEnoughError
+            is_shrinking = budget < self.shrinking_steps
+            has_failed = fails(chunks)
+            if is_shrinking or has_failed:
+                budget -= _STEPS_OF_A_DRAW + STEPS_OF_AN_ATTEMPT + entries_in(chunks)
+            if has_failed:
+                raise _FoundError
 
         count = self.if_fast(self.effort(*((5, 40) if self.is_only_an_engine else (10, 80)), 2000))
-        with suppress(_FoundError):
-            for chunks in _drawn(_histories(commands), count, self.seed):
-                attempt(chunks)
-        if shortest:  # Hypothesis draws the same histories again, and shrinks the one that failed.
-            end_s = math.inf
+        if not any(map(fails, _drawn(_histories(commands), count, self.seed))):
+            return None
+        # Hypothesis draws the same histories again, and simplifies the values in the failing one.
+        if budget := self.shrinking_steps:
             with suppress(_FoundError, _ShortEnoughError, Flaky):
                 _for_each(_histories(commands), count, self.seed, attempt)
-        return shortest
+        assert shortest is not None
+        numbered = [(at, entry) for at, chunk in enumerate(shortest[0]) for entry in chunk]
+        shortened(numbered, lambda few: few and fails(_in_chunks(few)), self.shrinking_steps)
+        return shortest[1]
 
     def with_settings(self, chunks: Chunks) -> Chunks:
         """Return `chunks`, preceded by the command that stores the machine's settings, if any.
@@ -357,6 +381,15 @@ class Trial(BaseTrial):
             command = None if machine is None else machine.settings_command("")
             return [] if command is None else [[(command, 0)]]
         return []  # the machine does not start, which the check will report
+
+
+def entries_in(chunks: Chunks) -> int:
+    """Return the number of entries in some chunks."""
+    return sum(map(len, chunks))
+
+
+def _in_chunks(numbered: Sequence[tuple[int, tuple[bytes, int]]]) -> Chunks:
+    return [[one for _, one in same] for _, same in itertools.groupby(numbered, lambda one: one[0])]
 
 
 @functools.lru_cache(maxsize=16)
@@ -412,7 +445,7 @@ class _FoundError(Exception):
 
 
 class _ShortEnoughError(BaseException):
-    """Raised to stop Hypothesis when the time for shrinking a history is over.
+    """Raised to stop Hypothesis when the steps for shrinking a history are spent.
 
     It is a `BaseException`, because Hypothesis does not catch those.
     """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import re
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
@@ -10,7 +10,10 @@ import attrs
 
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown, shown_apart
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
 from dengine_sm.storage._model import MismatchError
+
+_HANGS = re.compile(r"is still busy after|it hangs")
 
 
 @attrs.frozen
@@ -45,29 +48,25 @@ def draw_history(rng: Random, counts: Mapping[str, int]) -> list[Step]:
     return [Step(name, rng.getrandbits(32)) for name in names]
 
 
-def shortest_failure(live: Live, history: Sequence[Step], budget_s: float) -> list[Finding]:
+def shortest_failure(live: Live, history: Sequence[Step], attempts: float) -> list[Finding]:
     """Run a history; if it fails, shrink it, and return a list with the shortest finding.
 
-    The budget limits only the shrinking, so the verdict does not depend on the host's speed.
+    `attempts` is the most shorter histories that are tried.
     """
-    began_s = time.monotonic()
     finding = _attempt(live, history)
     if finding is None:
         return []
-    if time.monotonic() - began_s > 10 * budget_s:  # each attempt may wait for a call that hangs
-        return [finding]
-    steps, end_s = [*history], time.monotonic() + budget_s
-    size = len(steps)
-    while size > 1:
-        size = (size + 1) // 2
-        # Start at the end, because the steps after the failure are the easiest to remove.
-        for at in reversed(range(0, len(steps), size)):
-            if time.monotonic() >= end_s:
-                return [finding]
-            fewer = steps[:at] + steps[at + size :]
-            if (found := _attempt(live, fewer)) and found.what == finding.what:
-                steps, finding = fewer, found
-    return [finding]
+    shortest = finding
+
+    def fails(fewer: list[Step]) -> bool:
+        nonlocal shortest
+        if (found := _attempt(live, fewer)) and found.what == shortest.what:
+            shortest = found
+        return shortest is found
+
+    if not _HANGS.search(finding.observed):  # each attempt would wait for the call that hangs
+        shortened(history, fails, attempts * STEPS_OF_AN_ATTEMPT, size_of=lambda _: 0)
+    return [shortest]
 
 
 def _attempt(live: Live, history: Sequence[Step]) -> Finding | None:

@@ -23,11 +23,15 @@ from dengine_sm.contract import ApplyResult, LogId, SupportsAnswerLimit
 from dengine_sm.errors import SnapshotError
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
 
+_STEPS_OF_A_LIFE = 300
+"""A history on a real node counts as this many steps of the budget for shrinking."""
+
 
 def live_beside_a_twin(trial: Trial) -> None:
     """Run histories on a real node beside reference replicas, until one fails; shrink that one."""
+    attempts = trial.shrinking_steps // _STEPS_OF_A_LIFE
     for history in histories(trial):
-        for one in shortest_failure(partial(_live, trial), history, 3 * trial.shrinking_s):
+        for one in shortest_failure(partial(_live, trial), history, attempts):
             is_of_snapshot = one.observed.startswith(SnapshotError.__name__)
             trial.keep([attrs.evolve(one, clause="SNAP-2") if is_of_snapshot else one])
         if trial.findings:

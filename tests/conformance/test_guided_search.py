@@ -1,0 +1,90 @@
+"""The search reaches code that needs an earlier answer, or a constant of the code itself."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+
+import pytest
+from conformance import protocols
+from support.effort import EFFORT
+from support.variants import with_repeats
+
+from dengine_sm.conformance._first_pass.search import FirstPass
+from dengine_sm.conformance._guided.search import GuidedSearch
+from dengine_sm.conformance._harness.findings import failure_text
+from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
+from dengine_sm.conformance._harness.trial import Trial
+
+REPEATS = ["InBareTokens", "InJsonWithNumbers"]
+
+
+@pytest.fixture
+def trial_of(tmp_path, fork_server):
+    def trial(name, profile="quick", seed=0):
+        return closing(Trial(protocols.subject_of(name), profile, tmp_path, seed, fork_server))
+
+    return trial
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", with_repeats(protocols.MISTAKES, REPEATS))
+def test_a_hidden_mistake_is_found_under_its_clause(name, trial_of):
+    clause, pattern = getattr(protocols, name).expected
+
+    for seed in range(EFFORT):
+        with trial_of(name, "standard", seed) as trial, trial.probes.inserted():
+            trial.shrinking_steps *= name != "FailsAtALimit"
+            finding = FirstPass(trial).follow_the_code()
+
+        assert finding.clause == clause
+        assert re.search(pattern, failure_text(clause, [finding], ""), re.S)
+        assert len(finding.history) < 30 or name == "FailsAtALimit"
+
+
+@pytest.mark.slow
+def test_an_example_that_needs_an_answer_counts_as_accepted(trial_of):
+    with trial_of("Parcels") as trial:
+        first = FirstPass(trial)
+
+        assert first.run() is None
+
+    assert first.warnings == {}
+    assert first.summary()["never_accepted"] == first.summary()["never_answered"] == []
+
+
+@pytest.mark.slow
+def test_an_apply_that_always_gives_the_same_answer_gets_a_warning(trial_of):
+    with trial_of("NeverAnswers") as trial:
+        first = FirstPass(trial)
+
+        assert first.run() is None
+
+    assert first.warnings["DET-1"][0].startswith("every accepted command has the answer None")
+    assert len(first.summary()["never_accepted"]) == 2
+
+
+@pytest.mark.slow
+def test_the_seed_alone_determines_the_search_and_a_correct_machine_is_never_suspected(trial_of):
+    def histories(seed):
+        with trial_of("Parcels", seed=seed) as trial, trial.probes.inserted():
+            runs = [run for run, _ in GuidedSearch(trial).runs()]
+        assert not any(run.is_suspicious for run in runs)
+        return [run.history() for run in runs]
+
+    assert histories(1) == histories(1) != histories(2)
+
+
+def test_shrinking_goes_on_until_no_step_can_be_removed():
+    def fails(steps):  # a step can be removed only after the one before it
+        return steps[-1:] == [99] and steps == [*range(steps[0], 100)] and steps[0] <= 97
+
+    assert shortened([*range(100)], fails) == [97, 98, 99]
+
+
+def test_shrinking_ends_when_its_steps_are_spent():
+    attempts = []
+
+    shortened([*range(100)], attempts.append, 2 * (STEPS_OF_AN_ATTEMPT + 50))
+
+    assert [*map(len, attempts)] == [50, 50]
