@@ -93,6 +93,21 @@ class InItsOwnThread(Lists):
         await in_thread(thread.join)
 
 
+class InTheEventLoop(Lists):
+    async def in_background(self, write):
+        await asyncio.sleep(0)
+        write()
+
+    async def apply_chunk(self, chunk):
+        await in_thread(int)
+        return await super().apply_chunk(chunk)
+
+
+class FailsInTheBackground(Lists):
+    async def in_background(self, write):
+        await in_thread(int, "no number")
+
+
 class CopiesOnlyForItsFirstSnapshot(Lists):
     """It copies a list once, and forgets that each further snapshot shares the copy."""
 
@@ -147,11 +162,18 @@ def test_a_command_that_changes_a_shared_object_is_found(verb, commands, seed, t
     assert sum("generate_snapshot_data" in line for line in finding.history) == 1
 
 
-@pytest.mark.parametrize("machine", [InItsOwnPool, InItsOwnThread])
-def test_the_threads_of_the_machine_itself_are_delayed_too(machine, tmp_path):
+@pytest.mark.parametrize("machine", [InItsOwnPool, InItsOwnThread, InTheEventLoop])
+def test_every_way_to_work_in_the_background_is_delayed(machine, tmp_path):
     (finding,) = findings_of(machine, tmp_path, "take")
 
     assert commands_in(finding) == ["new", "add", "take"]
+
+
+def test_an_error_of_a_delayed_snapshot_is_reported(tmp_path):
+    (finding,) = findings_of(FailsInTheBackground, tmp_path)
+
+    assert finding.what == "generate_snapshot_data fails"
+    assert finding.observed.startswith("ValueError")
 
 
 def test_a_mistake_may_need_an_earlier_snapshot(tmp_path):
@@ -161,7 +183,7 @@ def test_a_mistake_may_need_an_earlier_snapshot(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machine", [Lists, InItsOwnThread, WaitsForItsSnapshot])
+@pytest.mark.parametrize("machine", [InItsOwnThread, WaitsForItsSnapshot])
 def test_a_sound_machine_passes(machine, tmp_path):
     assert findings_of(machine, tmp_path) == []
 

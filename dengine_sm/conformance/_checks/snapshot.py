@@ -47,9 +47,10 @@ class SnapshotChecks:
     def test_snap_1_a_snapshot_holds_the_state_at_its_label(self, trial: Trial) -> None:
         """Apply entries while a snapshot is written, and install it.
 
-        The snapshot's work in thread pools and in new threads is delayed while one command is
-        applied. That is repeated for each example and each kind of command, in states where it has
-        an effect. The work is also delayed for 1,100 chunks, new values for all items, and a flush.
+        The snapshot's work in the event loop, in thread pools and in new threads is delayed while
+        one command is applied. That is repeated for each example and each kind of command, in
+        states where it has an effect. The work is also delayed for 1,100 chunks, new values for all
+        items, and a flush.
         `snapshot_metadata` must return the latest record.
 
         An engine gets each kind of write to each kind of row while a view is open. It holds views

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator, Sequence
+import types
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
@@ -25,10 +26,27 @@ _IS_SNAPSHOT = ContextVar("is_snapshot", default=False)
 _STALLED_S = 0.5
 
 
-class Delay:
-    """Delays the work of one snapshot in other threads, until later chunks have been applied.
+@types.coroutine
+def _with_a_delayed_job(call: Awaitable[Any]) -> Generator[Any, None, Any]:
+    """Await a snapshot's coroutine, but after its first turn, wait for a job in a thread.
 
-    That work is each job that the snapshot gives to a thread pool, and each thread that it starts.
+    `Delay` delays that job, and so also the work that the coroutine does in the event loop.
+    """
+    turns = call.__await__()
+    try:
+        waits_for = next(turns)
+    except StopIteration as end:
+        return end.value
+    yield from asyncio.get_running_loop().run_in_executor(None, int)
+    if asyncio.isfuture(waits_for):
+        yield from asyncio.wait([waits_for]).__await__()
+    return (yield from turns)
+
+
+class Delay:
+    """Delays the work of one snapshot after its first turn, until later chunks have been applied.
+
+    That work is the rest of its coroutine, its jobs in thread pools, and its new threads.
 
     Args:
         stalled_s: if no chunk is applied for this long, the work goes on, because the machine may
@@ -36,14 +54,16 @@ class Delay:
     """
 
     def __init__(self, stalled_s: float) -> None:
-        self._stalled_s, self._chunks, self._released = stalled_s, 0, threading.Event()
+        self._stalled_s, self._released = stalled_s, threading.Event()
+        self.chunks = 0
+        """The number of chunks that have been applied during the snapshot."""
         self.has_overlapped = False
         """Whether all chunks were applied while the snapshot was unfinished."""
 
     def _delayed(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         seen = -1
         while not self._released.wait(self._stalled_s):
-            if seen == (seen := self._chunks):
+            if seen == (seen := self.chunks):
                 self._released.set()
         return function(*args, **kwargs)
 
@@ -88,13 +108,15 @@ class Delay:
         context.run(_IS_SNAPSHOT.set, True)
         method = "generate_snapshot_data"
         with self._delaying():
-            call = awaited(coroutine_of(machine, method, directory, last))
+            call = awaited(
+                _with_a_delayed_job(awaited(coroutine_of(machine, method, directory, last)))
+            )
             writing = asyncio.create_task(call, context=context)
             # As in a node, the machine gets one turn of the event loop to pin its state.
             await asyncio.sleep(0)
             for chunk in meanwhile:
                 results += results_of(machine, chunk, await machine.apply_chunk(chunk))
-                self._chunks += 1
+                self.chunks += 1
             if flushes:
                 await machine.flush_async()
             self.has_overlapped = not (writing.done() or self._released.is_set())

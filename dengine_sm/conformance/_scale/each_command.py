@@ -153,9 +153,14 @@ def _overtake(case: Case, driver: Driver, chunk: EntryBlock) -> bool:
     reads: Reads = {} if case.trial.is_key_value else key_reads(keys_in(chunk.payloads))
     before, directory, delay = driver.state(reads), case.trial.directory(), Delay(_STALLED_S)
     driver.note(f"generate_snapshot_data(at {driver.last_applied()}) begins")
-    driver.note("  its work in other threads waits until the next chunk is applied")
+    driver.note("  its remaining work waits until the next chunk is applied")
     driver.note_chunk(chunk)
-    metadata, results = driver.run(delay.snapshot(driver.machine, directory, [chunk]))
+    try:
+        metadata, results = driver.run(delay.snapshot(driver.machine, directory, [chunk]))
+    except Exception:
+        if delay.chunks:  # a finding is named after the last call of its history
+            driver.note("generate_snapshot_data(continued)")
+        raise
     other = case.open(is_noted=False)
     driver.note("apply_snapshot_from_file(in another machine)")
     other.install(metadata, directory)
