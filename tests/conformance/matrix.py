@@ -99,7 +99,7 @@ def machine_failures(name: str, clauses: Iterable[str]) -> Iterator[tuple[str, s
         def new_trial() -> Trial:
             root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             trial = Trial(subject, "quick", root, server=lambda _: server)
-            trial.shrinking_s = 0.0
+            trial.shrinking_steps = 0
             stack.callback(trial.close)
             return trial
 

@@ -145,6 +145,7 @@ def commands_in(finding):
     return [line.split(": b'")[1].split()[0] for line in finding.history if " ms: " in line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(EFFORT))
 @pytest.mark.parametrize(
     ("verb", "commands"),
@@ -176,6 +177,7 @@ def test_an_error_of_a_delayed_snapshot_is_reported(tmp_path):
     assert finding.observed.startswith("ValueError")
 
 
+@pytest.mark.slow
 def test_a_mistake_may_need_an_earlier_snapshot(tmp_path):
     (finding,) = findings_of(CopiesOnlyForItsFirstSnapshot, tmp_path)
 
@@ -205,6 +207,7 @@ class HidesDeletedRowsFromViews(Machine):
             return view
 
 
+@pytest.mark.slow
 def test_a_key_value_machine_gets_each_kind_of_write(tmp_path):
     subject = Subject(HidesDeletedRowsFromViews, Survives.NOTHING)
 

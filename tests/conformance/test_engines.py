@@ -44,7 +44,7 @@ class TestHeld(StateMachineTests):
 def trial_of(tmp_path, fork_server):
     def create(engine):
         trial = Trial(subject_of(engine), "quick", tmp_path, server=fork_server)
-        trial.shrinking_s = 0.0
+        trial.shrinking_steps = 0
         return trial
 
     return create

@@ -302,12 +302,12 @@ async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Seque
         lives.append(new(note))
         asyncio.run_coroutine_threadsafe(lives[-1].live(steps), loop).result()
 
-    async def search(steps: Sequence[Step], budget_s: float) -> list[Finding]:
-        return await asyncio.to_thread(shortest_failure, live, steps, budget_s)
+    async def search(steps: Sequence[Step], attempts: int) -> list[Finding]:
+        return await asyncio.to_thread(shortest_failure, live, steps, attempts)
 
     found = await search(history, 0)
     if found and len(steps := lives[0].steps) > 1:
         # A run takes seconds, and most failures need only the step that shows them.
-        budget_s = trial.effort(6, 30, 120)
-        found = await search(steps[-1:], 0) or await search(steps, budget_s) or found
+        attempts = trial.effort(6, 30, 120)
+        found = await search(steps[-1:], 0) or await search(steps, attempts) or found
     trial.keep(found)

@@ -13,10 +13,10 @@ from itertools import chain
 
 import attrs
 
-from dengine_sm.conformance._fuzz.divergence import shortened
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.findings import Finding, differ
+from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._harness.subject import key_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._key_value.workload import WRITES
@@ -139,7 +139,7 @@ class _Search:
             return True
 
         plain = [_Step([one], False) for step in earlier for one in step.commands]
-        shortened(plain if fails(plain) else earlier, fails)
+        shortened(plain if fails(plain) else earlier, fails, self._trial.shrinking_steps)
         return finding
 
 
