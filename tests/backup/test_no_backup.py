@@ -61,6 +61,7 @@ def test_a_missing_directory(tmp_path):
 
 @pytest.mark.slow
 def test_object_storage_without_a_backup(tmp_path, monkeypatch):
+    monkeypatch.setattr("dengine_sm._backup.reader.BRIEF_S", 0)
     with S3Server() as s3:
         s3.use(monkeypatch)
         with closing(open_target(s3.url("above/shop"))) as target:

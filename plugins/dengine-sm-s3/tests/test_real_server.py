@@ -91,19 +91,16 @@ def test_a_wrong_bucket_or_key_is_no_empty_backup(minio, monkeypatch):
                     TargetUnavailableError, match=r"NoSuchBucket|SignatureDoesNot"
                 ) as caught:
                     call("a")
-                assert caught.value.is_lasting
+                assert caught.value.is_lasting is (target is denied)
 
 
-def test_only_a_refusal_of_what_has_worked_is_repeated(minio):
+def test_a_request_waits_for_a_missing_bucket(minio):
     def pause(_):
         minio.client.create_bucket(Bucket="comes-and-goes")
 
     with closing(ObjectStoreTarget(minio.url("comes-and-goes"))) as target:
         retrying = RetryingTarget(target, RealClock(), lambda: 100, pause)
-        with pytest.raises(TargetUnavailableError, match="NoSuchBucket"):
-            retrying.list("")
-        pause(0)
-        retrying.list("")
+        assert retrying.list("") == []
         minio.client.delete_bucket(Bucket="comes-and-goes")
 
         assert retrying.list("") == []

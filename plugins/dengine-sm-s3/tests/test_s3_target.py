@@ -82,6 +82,8 @@ def test_failures_are_told_apart_and_show_no_secret(s3, target_of):
         for call in [*calls, lambda: target.delete("a"), lambda: target.delete_many(["a", "b"])]:
             with pytest.raises(TargetUnavailableError, match=f"{status}.*{code}") as caught:
                 call()
+            if call is calls[0]:  # a create has worked before, so the key may be in rotation
+                assert not caught.value.is_lasting
             assert "echoed" not in "".join(traceback.format_exception(caught.value))
 
     s3.refusal, s3.answers_to_lose = None, 1

@@ -23,7 +23,9 @@ Words = list[str | bool]
 _PROBE, _ABSENT = ".conditional-writes", ".absent"
 _REQUESTS_AT_ONCE = 16
 _NO_BUCKET = "NoSuchBucket|ContainerNotFound"
-_REFUSED = re.compile(f"status code: 40[13]|InvalidCertificate|{_NO_BUCKET}")
+_REFUSED = re.compile("status code: 40[13]|InvalidCertificate")
+"""The failures that end a start at once. A missing bucket is none: another job may be creating it.
+"""
 _SLOWEST_BYTES_PER_S = 128 << 10
 _SECRET_VARIABLE = re.compile("(?i)(AWS|AZURE|GOOGLE)_.*(KEY|SECRET|TOKEN|ACCOUNT$)")
 _UNKNOWN_REQUEST = re.compile(r"the server answered (400|405|501)(?!.*\((\w*Digest|\w*Mismatch)\))")
