@@ -39,7 +39,7 @@ class BaseConnection:
     def __init__(self, opener: Opener, timeout_s: float, probe_s: float) -> None:
         self._opener, self._timeout_s = opener, timeout_s
         self._probe_s = min(probe_s, timeout_s)
-        self._watched = warn_when_dropped(opener.stays_open)
+        self._watched = warn_when_dropped(opener)
 
     def collector(self) -> registry.Collector:
         """Return a collector of `metrics`, for a registry of `prometheus_client`."""

@@ -19,31 +19,31 @@ class Serving(Generic[C]):
     """One call of `serve()` on a blocking connection; its block yields the connection."""
 
     def __init__(self, connection: C, opener: Opener) -> None:
-        self._connection, self._opener = connection, opener
-        opener.begin_serving(self)()
+        self._connection, self._opener, self._call = connection, opener, object()
+        opener.begin_serving(self._call)()
 
     def __enter__(self) -> C:
-        self._opener.outlast_blocks(self)
+        self._opener.outlast_blocks(self._call)
         return self._connection
 
     def __exit__(self, *exc_info: object) -> None:
-        self._opener.end_serving(self)
+        self._opener.end_serving(self._call)
 
 
 class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
     """One call of `serve()` on an async connection. Awaiting it waits for the deploy."""
 
     def __init__(self, connection: C, opener: Opener) -> None:
-        self._connection, self._opener = connection, opener
+        self._connection, self._opener, self._call = connection, opener, object()
         self._start: asyncio.Future[None] | None = None
-        start = opener.begin_serving(self)
+        start = opener.begin_serving(self._call)
         if running_loop() is None:  # as in a hook of gunicorn, which cannot await
             start()
         else:
             self._start = in_daemon(start, "dengine_sm serve")
 
     async def __aenter__(self) -> C:
-        self._opener.outlast_blocks(self)
+        self._opener.outlast_blocks(self._call)
         await self
         return self._connection
 
@@ -54,7 +54,7 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
         if self._start is not None and not self._start.cancel() and not self._start.cancelled():
             self._start.exception()  # retrieved, so that asyncio does not log it
         is_interrupted = self._start is not None and self._start.cancelled()
-        end = partial(self._opener.end_serving, self, is_interrupted)
+        end = partial(self._opener.end_serving, self._call, is_interrupted)
         return in_daemon(end, "dengine_sm close")
 
     async def _wait(self) -> None:

@@ -9,19 +9,25 @@ from __future__ import annotations
 import inspect
 import threading
 import weakref
-from collections.abc import Callable
 from contextlib import suppress
 
+import attrs
+
 from dengine_sm._base.log_once import warn_once
+from dengine_sm._connect.opener import Opener
 
 _GRACE_S = 0.5
 """How long the warning about a dropped connection is delayed.
 
 A script whose `main` returns drops its connection too, but then exits, and needs no warning.
 """
+_PILE = 4
+"""So many connections that one line has left behind for the same data count as piling up."""
 _TEXT = (
     "a connection made at %s was dropped while it was open. It keeps its threads and files until "
-    "the process exits; call close(), use a with block, or keep the connection and use it again"
+    "the process exits; call close(), use a with block, or keep the connection and use it again. "
+    "If that module runs repeatedly, as a page of Streamlit does, import the connection from "
+    "another module"
 )
 
 
@@ -29,15 +35,48 @@ class _Token:
     """An object that a connection and its copies hold, so it is collected with the last of them."""
 
 
-def warn_when_dropped(stays_open: Callable[[], bool]) -> object:
+@attrs.frozen
+class _Origin:
+    """The line that has made a connection, and a weak reference to the connection's token."""
+
+    line: str
+    token: weakref.ref[_Token]
+
+
+_ORIGINS: weakref.WeakKeyDictionary[Opener, _Origin] = weakref.WeakKeyDictionary()
+
+
+def warn_when_dropped(opener: Opener) -> object:
     """Return a token for a connection to hold; a warning is logged if it is dropped while open.
 
-    `stays_open` tells whether the connection is still open. The warning names the program's line
-    that made the connection, and is logged once for each line.
+    The warning names the program's line that made the connection, and is logged once for each line.
+    A program may drop a connection that serves, so those are reported only when they pile up.
     """
-    token = _Token()
-    weakref.finalize(token, _note_drop, stays_open, _callers_line()).atexit = False
+    token, line = _Token(), _callers_line()
+    if _count_left_behind(opener, line) >= _PILE:
+        warn_once("dengine_sm.connect", _TEXT, line)
+    _ORIGINS[opener] = _Origin(line, weakref.ref(token))
+    weakref.finalize(token, _note_drop, opener, line).atexit = False
     return token
+
+
+def _count_left_behind(new: Opener, line: str) -> int:
+    """Count the open connections to the same data that a line has made earlier, and has lost.
+
+    If a module defines the class and also holds the connection, the methods' globals keep that
+    connection from being collected. It counts as lost once the class has been defined again.
+    """
+    count = 0
+    for reference in _ORIGINS.keyrefs():  # a copy, because other threads may connect meanwhile
+        if (old := reference()) and (origin := _ORIGINS[old]).line == line and old.stays_open():
+            is_redefined = old.cls is not new.cls
+            count += _place_of(old) == _place_of(new) and (is_redefined or not origin.token())
+    return count
+
+
+def _place_of(opener: Opener) -> object:
+    directory = opener.settings.directory
+    return opener.cls.__qualname__, directory and directory.path
 
 
 def _callers_line() -> str:
@@ -47,7 +86,7 @@ def _callers_line() -> str:
     return f"{frame.f_code.co_filename}:{frame.f_lineno}" if frame else "an unknown line"
 
 
-def _note_drop(stays_open: Callable[[], bool], line: str) -> None:
+def _note_drop(opener: Opener, line: str) -> None:
     """Warn shortly after a connection was collected, if it is still open.
 
     A timer thread logs the warning, because the garbage collector may have interrupted any code.
@@ -55,10 +94,10 @@ def _note_drop(stays_open: Callable[[], bool], line: str) -> None:
 
     def warn() -> None:
         is_exiting = not any(one.is_alive() and not one.daemon for one in threading.enumerate())
-        if stays_open() and not is_exiting:
+        if opener.stays_open() and not is_exiting:
             warn_once("dengine_sm.connect", _TEXT, line)
 
-    if stays_open():
+    if opener.stays_open() and not opener.is_serving:
         timer = threading.Timer(_GRACE_S, warn)
         timer.name, timer.daemon = "dengine_sm dropped", True
         with suppress(RuntimeError):  # the interpreter is exiting

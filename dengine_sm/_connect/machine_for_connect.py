@@ -57,6 +57,10 @@ class Connectable(Protocol):
     """
 
     @property
+    def cls(self) -> type[Any]:
+        """The machine's class."""
+
+    @property
     def needs_serve(self) -> bool:
         """Whether the machine's connections are clients until they call `serve()`."""
 

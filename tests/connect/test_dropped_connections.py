@@ -126,3 +126,45 @@ atexit.register(lambda: (shop.clear(), settle()))
 """
 
     assert run(tmp_path, code) == ("", [])
+
+
+def test_warns_of_a_module_that_runs_again(tmp_path):
+    code = """
+import runpy
+
+if __name__ == "__main__":
+    for _ in range(5):
+        runpy.run_path(__file__, {"Imported": Shop})
+        runpy.run_path(__file__, {"Imported": None})
+        gc.collect()
+elif Imported:
+    imported = connect(Imported, "imported/")
+    imported.serve()
+    awaited = connect_async(Imported, "awaited/")
+    awaited.serve()
+else:
+    defined = connect(Shop, "defined/")
+    defined.open()
+"""
+    lines = [
+        'awaited = connect_async(Imported, "awaited/")',
+        'defined = connect(Shop, "defined/")',
+        'imported = connect(Imported, "imported/")',
+    ]
+
+    assert run(tmp_path, code) == ("", lines)
+
+
+def test_is_silent_about_connections_that_serve_on_purpose(tmp_path):
+    code = """
+workers = []
+for number in range(6):
+    connect(Shop, f"tenant-{number}/").serve()
+    workers.append(connect(Shop, "workers/"))
+    workers[-1].serve()
+    with connect(Shop, "test/").serve():
+        pass
+    settle()
+"""
+
+    assert run(tmp_path, code) == ("", [])
