@@ -18,6 +18,7 @@ from dengine_sm._base.deprecation import loaded, warn
 from dengine_sm._base.forks import uninherited
 from dengine_sm._base.os_errors import reason_of
 from dengine_sm._base.platform import lock, sync, unlock
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm.errors import CorruptionError, StorageError, StorageLockedError
 
 _CRC_BYTES = 4
@@ -97,7 +98,7 @@ def sync_tree(path: Path) -> None:
 
 
 def _sync_each(path: Path, *, notices_renames: bool) -> None:
-    for folder, _, names in os.walk(path):
+    for folder, _, names in os.walk(path, onerror=_raise_shortage):
         for file in (Path(folder, name) for name in names):
             with suppress(*[] if notices_renames else [FileNotFoundError]):
                 if file.is_file():  # neither a dangling link nor a pipe can be synced
@@ -105,6 +106,11 @@ def _sync_each(path: Path, *, notices_renames: bool) -> None:
                 else:
                     file.lstat()
         sync_path(Path(folder))
+
+
+def _raise_shortage(error: OSError) -> None:
+    if is_shortage(error):
+        raise error
 
 
 def make_directory(path: Path) -> None:

@@ -38,6 +38,7 @@ import attrs
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.file_stamps import Stamp, new_stamp, stamp_of
 from dengine_sm._base.platform import sync_data
+from dengine_sm._base.shortage import is_shortage, suppress_unless_shortage
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import (
     CorruptionError,
@@ -162,7 +163,7 @@ def _own_files(directory: Path) -> list[Path]:
     """Return the files of a snapshot, without any that other programs have added to its folder."""
     paths = sorted(directory.iterdir())
     if len(paths) > 2 or any(is_clutter(path.name) for path in paths):
-        with suppress(SnapshotError, StorageError):
+        with suppress_unless_shortage(SnapshotError, StorageError):
             names = _covered_names(directory, describe(directory).metadata.checksum) or ()
             return [path for path in paths if path.name in (_METADATA, *names)]
     return [path for path in paths if path.is_file() and not is_clutter(path.name)]
@@ -257,6 +258,7 @@ class PublishedSnapshot:
 
         Raises:
             SnapshotError: the snapshot is damaged.
+            StorageError: the process is short of file descriptors or memory.
         """
         try:
             with storage_errors(self.directory, "read the snapshot"):
@@ -264,6 +266,8 @@ class PublishedSnapshot:
                     return
                 checksum_of(self.directory)  # raises an error that names any unreadable file
         except StorageError as exc:
+            if is_shortage(exc):
+                raise
             raise SnapshotError(str(exc), path=self.directory) from exc
         raise _mismatch(self.directory)
 
@@ -422,6 +426,8 @@ class SnapshotStore:
             try:
                 found.append(describe(path))
             except (SnapshotError, StorageError) as exc:
+                if is_shortage(exc):
+                    raise
                 if path.exists():  # otherwise the node has just deleted this snapshot
                     logger.warning("this snapshot is not used: %s", exc)
         return sorted(found, key=lambda one: one.metadata.last_included, reverse=True)

@@ -25,6 +25,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.deprecation import adapter
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.threads import in_thread
 from dengine_sm._capabilities import Capabilities
 from dengine_sm._identity import identity_of
@@ -86,6 +87,8 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
         try:
             await in_thread(check_log, directory.log)
         except StorageError as exc:
+            if is_shortage(exc):
+                raise
             problem = str(exc)
         found: list[LogId | str] = []
         for restore in (_from_log, _from_state):
@@ -97,6 +100,8 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
             except ConfigError:
                 raise
             except DEngineError as exc:
+                if is_shortage(exc):
+                    raise
                 found.append(str(exc))
         return Survey(problem, *found)
 

@@ -14,6 +14,7 @@ from dengine_sm._admin.recover import scratch_for
 from dengine_sm._backup.reader import DAMAGE, InContinuousBackup, despite_expiry, in_target
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import check_known, other_machine
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._history.archive import check_archive, unpack_backup
 from dengine_sm._history.source import LogPosition
@@ -114,7 +115,7 @@ def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
             newest = snapshot.metadata.last_included
             yield Finding(path, newest)
         except (SnapshotError, StorageError) as exc:
-            yield Finding(path, None, str(exc))
+            yield _damage(path, exc)
     log = data_dir / "log"
     names = {path.name for path in log.glob("*") if not is_clutter(path.name)}
     if not names or "SYNCED" in names or segment_paths(log):
@@ -125,12 +126,19 @@ def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
         )
 
 
+def _damage(path: Path, error: Exception) -> Finding:
+    """Return the finding for a file that has failed its check; a shortage is raised instead."""
+    if is_shortage(error):
+        raise error
+    return Finding(path, None, str(error))
+
+
 def _find_unknown(data_dir: Path) -> Finding | None:
     try:
         formats.refuse_foreign(data_dir)
         stored = formats.stored_formats(data_dir)
     except (SnapshotError, StorageError) as exc:
-        return Finding(exc.path or data_dir, None, str(exc))
+        return _damage(exc.path or data_dir, exc)
     for path, name in stored.items():
         try:
             check_known(name)
@@ -144,7 +152,7 @@ def _verify_log(path: Path, snapshot: LogId) -> Finding:
     try:
         segments, _ = check_log(path)
     except StorageError as exc:
-        return Finding(path, None, str(exc))
+        return _damage(path, exc)
     before, last = segments[0].before, segments[-1].last_id
     if not before <= snapshot <= last:
         return Finding(

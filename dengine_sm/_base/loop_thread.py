@@ -36,6 +36,11 @@ class _BaseLoop(asyncio.SelectorEventLoop):
         super().__init__(new_selector(skips_polls=skips_polls))
         self.pool = Worker("dengine_sm pool", most_threads=32)
 
+    def __del__(self) -> None:
+        # Without free descriptors, the constructor fails, and asyncio cannot close what it leaves.
+        if hasattr(self, "pool"):
+            super().__del__()  # type: ignore[misc]  # asyncio's stubs lack the method
+
     def _write_to_self(self) -> None:
         """Wake the loop as asyncio does, but pass a signal handler's exception on to the caller.
 
@@ -104,7 +109,11 @@ def loop_for_user() -> asyncio.AbstractEventLoop:
 
 def run_in_new_loop(work: Coroutine[Any, Any, T]) -> T:
     """Do what `asyncio.run` does, also while the process exits."""
-    loop = _EventLoop()
+    try:
+        loop = _EventLoop()
+    except OSError:
+        work.close()
+        raise
     try:
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
             return runner.run(work)

@@ -107,6 +107,20 @@ def raise_descriptor_limit() -> None:
             return
 
 
+def has_free_descriptors(count: int) -> bool:
+    """Tell whether this process may open `count` more files; this opens none."""
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if limit == resource.RLIM_INFINITY:
+        return True
+    for fd in reversed(range(limit)):  # the system gives out the lowest number that is free
+        try:
+            fcntl.fcntl(fd, fcntl.F_GETFD)
+        except OSError:
+            if not (count := count - 1):
+                return True
+    return False
+
+
 def open_paths() -> dict[int, str]:
     """Return the real paths that this process has open, by descriptor."""
     paths = {}

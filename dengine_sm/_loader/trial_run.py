@@ -18,6 +18,7 @@ from dengine_sm._base.frames import current_frames
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.scratch import scratch_directory
+from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.signatures import attribute
 from dengine_sm._base.source_lines import defined_at, raised_at, running_at
 from dengine_sm._base.threads import awaited
@@ -55,6 +56,7 @@ _LOOKED_AT = (*_KEYS, b"absent", b"c", b"empty", b"large")
 _RANGES = ((b"", None), (b"a", b"b"), (b"\0", b"a\0"), (b"\xff", None))
 _KEY_BYTES = 1 << 16
 _VALUE_BYTES = 250_000
+_CHECK = "cannot check the state machine {!r}"
 _ROOM_BYTES = 16 << 20
 """The free space that a trial run needs; with less, a full disk could look like a plugin's fault.
 """
@@ -95,6 +97,7 @@ def check_machine(
                 machine = create(root / "structure")
             findings = check_and_warn(name, machine)
         except Exception as exc:
+            raise_if_shortage(exc, _CHECK.format(name))
             findings = [f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"]
             refuse("state machine", name, findings)
         refuse("state machine", name, findings, machine)
@@ -115,6 +118,8 @@ def check_machine(
                 # A failed scenario names the engine's mistake, whereas the machine's finding would
                 # speak of its internal rows.
                 findings = causes.check() or findings
+    for finding in findings:  # a shortage is no fault of the plugin
+        raise_if_shortage(RuntimeError(finding), _CHECK.format(name))
     refuse("state machine", name, findings)
     return run.shares_state, run.empty_len
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm._rejected import Rejected
 from dengine_sm._simple import sqlite
@@ -256,6 +257,7 @@ class Runner(ABC):
             self.create_state()
             if is_full_disk(exc):  # the snapshot is sound, and an older one would not help
                 raise StorageError(f"{snapshot}: cannot load: {exc}", path=copy) from exc
+            raise_if_shortage(exc, snapshot)
             raise self._snapshot_error("load", snapshot, exc) from exc
         self.last = metadata.last_included
 

@@ -151,7 +151,9 @@ def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any
 
 
 def _notes(data_dir: Path, prefix: str) -> list[str]:
-    found, paths = set[str](), [*(data_dir / _FOLDER).glob(f"{prefix}*")]
+    found, paths = set[str](), list[Path]()
+    with suppress(OSError):  # a note is only a hint, which a process without descriptors can miss
+        paths += (data_dir / _FOLDER).glob(f"{prefix}*")
     for path in paths:  # this loop appends the paths that it has to read again
         with suppress(OSError), open(path, "rb") as file:
             try:

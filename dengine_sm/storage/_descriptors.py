@@ -16,6 +16,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.platform import sync
+from dengine_sm._base.shortage import matching
 from dengine_sm.files import sync_path, sync_tree
 
 
@@ -92,7 +93,7 @@ def opened(path: Path) -> Iterator[int]:
 
 def sync_state(directory: Path) -> None:
     """Make a state's directory durable, with everything in it."""
-    for path in directory.glob("*"):
+    for path in matching(directory, "*"):
         if path.is_file():
             with opened(path) as descriptor:
                 sync(descriptor)

@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.library_errors import is_error
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.errors import CorruptionError, DEngineError, SnapshotError, StorageError
 from dengine_sm.snapshots import write_blocks
@@ -54,7 +55,7 @@ class Storage:
                 yield
             except BaseException as exc:
                 is_of_engine = is_error(exc) and not isinstance(exc, DEngineError)
-                if is_of_engine and (error := self._blame(rows)):
+                if is_of_engine and not is_shortage(exc) and (error := self._blame(rows)):
                     raise error from exc
                 raise
 

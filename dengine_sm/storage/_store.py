@@ -21,6 +21,7 @@ from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as `z
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.library_errors import LibraryError, is_error, raise_catchable
+from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
@@ -465,15 +466,19 @@ def directory_bytes(directory: Path) -> int:
 def engine_errors(directory: Path, action: str) -> Iterator[None]:
     """Translate an engine's exceptions in the block into this package's errors.
 
-    An `OSError`, a `MemoryError` or a full disk becomes `StorageError`. Any other error counts as
-    damage, and becomes `CorruptionError`.
+    An `OSError`, a full disk, or a shortage of descriptors or memory becomes `StorageError`. Any
+    other error counts as damage, and becomes `CorruptionError`.
     """
     try:
         yield
     except BaseException as exc:
-        if isinstance(exc, DEngineError) or not is_error(exc):
+        if not is_error(exc):
             raise
         refused = isinstance(exc, (OSError, MemoryError)) or is_full_disk(exc)
+        if isinstance(exc, CorruptionError) or not (refused or isinstance(exc, DEngineError)):
+            raise_if_shortage(exc, directory)
+        if isinstance(exc, DEngineError):
+            raise
         error = StorageError if refused else CorruptionError
         kind = "" if isinstance(exc, LibraryError) else f"{type(exc).__name__}: "
         text = f"{directory}: cannot {action}: {kind}{exc}"

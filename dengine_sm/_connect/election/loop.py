@@ -78,6 +78,7 @@ _OWN_TRY_MS = 1000
 The process uses the remaining time to try the directory's lock itself. So `serve()` succeeds even
 if the other worker never starts the node.
 """
+_UNGREETED = "the primary worker does not answer; it is stuck, or has too many open files"
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -112,6 +113,8 @@ class ElectionLoop:
         This process ignores such a worker unless it called `serve()` after this time. Otherwise the
         primary worker would have stepped down for nothing.
         """
+        self._is_ungreeted = False
+        """Whether the last attempt has reached a primary worker, which has sent no fingerprint."""
         self._is_closing = False
         self._refusals = 0
         """How often the log has refused a start since the first failed one. Each start logs in at
@@ -226,6 +229,7 @@ class ElectionLoop:
             # while a primary worker starts or stops.
             if await self._stand_by() or await self._run_node():
                 pause_ms = _PAUSES_MS[worker.report(Happened.NODE_FREE)]
+                pause_ms = max(pause_ms, _RETRY_MS) if self._is_ungreeted else pause_ms
         except Exception as exc:
             if isinstance(exc, StorageLockedError) or self.failures.excuse(exc):
                 worker.obstacle = str(exc)
@@ -248,7 +252,9 @@ class ElectionLoop:
         worker = self.worker
         if worker.own.is_client:
             return
-        if worker.expects_primary_until_ms == math.inf or worker.holder.is_shown():
+        # A primary worker that refuses connections is not starting, and may do so for any time.
+        is_busy = not self._is_ungreeted and worker.holder.is_shown()
+        if worker.expects_primary_until_ms == math.inf or is_busy:
             worker.expects_primary_until_ms = worker.clock.boot_ms() + _HANDOVER_MS
 
     def _is_being_restored(self) -> bool:
@@ -288,17 +294,18 @@ class ElectionLoop:
 
         Return False at once if there is no primary worker.
         """
-        worker = self.worker
+        worker, self._is_ungreeted = self.worker, False
         if (connection := await worker.peers.connect(worker.directory.peers_socket)) is None:
             return False
         reader, writer = connection
-        worker.awaits_restore = False
+        worker.awaits_restore, worker.obstacle, self._is_ungreeted = False, _UNGREETED, True
         # Local queries wait for this event. It is set before the primary worker has sent its
         # fingerprint, because that worker may be suspended or busy.
         worker.has_looked.set()
         try:
             # If `close` ran while this process connected, it could not close the new connection.
             if not self._is_closing and (primary := await receive(reader)):
+                self._is_ungreeted = False
                 self._meet(primary, writer)
                 # Each further message is the code of a successor, for which the primary worker
                 # steps down. That code decides whether this process lets the successor try the lock
@@ -311,7 +318,8 @@ class ElectionLoop:
             worker.met = None
             worker.report(Happened.PRIMARY_LOST)
             worker.peers.disconnect(writer)
-        worker.obstacle = "the primary worker has stopped, and no process has taken over"
+        if not self._is_ungreeted:
+            worker.obstacle = "the primary worker has stopped, and no process has taken over"
         return True
 
     def _meet(self, primary: CodeFingerprint, writer: asyncio.StreamWriter) -> None:

@@ -10,6 +10,7 @@ import os
 
 from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.format_names import is_older
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm._connect.calls.self_calls import SelfCallError
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._locations.log_urls import is_cache
@@ -75,6 +76,8 @@ class StartFailures:
 
     def is_lasting(self, error: Exception) -> bool:
         """Tell whether a start has failed in a custom machine's code, and so would fail again."""
+        if _is_passing(error):
+            return False
         return self._worker.machine.deploys_at_start and (
             isinstance(error, PluginError | StorageFormatError | StateDivergenceError)
             or is_machines_own(error)
@@ -118,9 +121,14 @@ def is_machines_own(error: Exception) -> bool:
     """Tell whether the error of a failed start was raised by the state machine's own code."""
     if isinstance(error, ClientError) and failed_command(error):  # `apply` has made a failing call
         return True
-    return isinstance(error, Rejected | QueryError | SelfCallError) or not isinstance(
-        error, DEngineError
-    )
+    if isinstance(error, Rejected | QueryError | SelfCallError):
+        return True
+    return not (isinstance(error, DEngineError) or _is_passing(error))
+
+
+def _is_passing(error: Exception) -> bool:
+    """Tell whether a start has failed for a shortage, other than in a command that may cause it."""
+    return is_shortage(error) and not failed_command(error)
 
 
 def not_deployed(own: str, deployed: str) -> ConfigError:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from dengine_sm._base.codec import decode_prefix
 from dengine_sm._base.platform import sync
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
@@ -155,5 +156,7 @@ def read_sound(directory: Path, needed: int = 1) -> Iterator[EntryBlock]:
             for block in read_segment(segment, segment.first_index):
                 yield block
                 expected = block.last_id
-        except StorageError:
+        except StorageError as exc:
+            if is_shortage(exc):
+                raise
             return

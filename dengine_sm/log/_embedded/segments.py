@@ -36,6 +36,7 @@ from zlib_ng.zlib_ng import crc32
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.platform import sync
+from dengine_sm._base.shortage import matching
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, DataLossError, StorageFormatError
@@ -163,7 +164,7 @@ def _write_segments(
 
 def segment_paths(directory: Path) -> list[Path]:
     """Return the files of a log, oldest first."""
-    return sorted(directory.glob("[0-9]" * 20 + ".log"))
+    return sorted(matching(directory, "[0-9]" * 20 + ".log"))
 
 
 def first_id(directory: Path) -> LogId:

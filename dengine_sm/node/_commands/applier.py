@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from dengine_sm._base.clock import LogClock
 from dengine_sm._base.loop_guard import cancel_all, settle
+from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._capabilities import Renewals
 from dengine_sm.contract import ApplyResult, LogId, Outcome
 from dengine_sm.entries import EntryBlock
@@ -307,6 +308,8 @@ class Applier:
 
     async def _rebuild(self, cause: Exception) -> None:
         """Begin a new state; the present state answers reads until the new one has caught up."""
+        if not isinstance(cause, PurgedError):
+            raise_if_shortage(cause, self._manager.directory.path)
         if self._rebuilt_at == self.applied.index and not isinstance(cause, PurgedError):
             # the rebuilt state fails at the same entry, so the storage is not the cause
             raise cause

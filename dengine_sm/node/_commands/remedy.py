@@ -17,6 +17,7 @@ import attrs
 
 from dengine_sm._base.short_traceback import short_traceback
 from dengine_sm.config import NodeConfig
+from dengine_sm.errors import StorageError
 from dengine_sm.log.store import StoreFullError
 from dengine_sm.node._commands.failed_command import FailedCommand
 from dengine_sm.node._state.data_directory import is_only_restored
@@ -61,7 +62,10 @@ class Remedy:
         elif not self._manager.log.is_shared:
             # The commands of a restored log may have been answered in another directory, and no
             # backup has the notes of answers.
-            self._log(is_answered=None if is_only_restored(directory.path) else False)
+            is_restored = True
+            with suppress(StorageError):  # a shortage must not prevent the stop
+                is_restored = is_only_restored(directory.path)
+            self._log(is_answered=None if is_restored else False)
         elif not may_wait or self._manager.exchange is None:
             self._log(is_answered=None)
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 import os
-from contextlib import suppress
 
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId
 from dengine_sm.errors import SnapshotError, StorageError
@@ -95,6 +95,8 @@ class NewestSnapshot:
             if self.snapshot is newest:
                 logger.warning("this snapshot is not used: %s", exc)
                 self.snapshot = self.before_interim = None
+        except StorageError as exc:  # a shortage, which must not stop the node
+            logger.warning("the newest snapshot was not verified: %s", exc)
 
     def forget_deleted(self, *, is_thorough: bool) -> None:
         """Forget the newest snapshot if its files are gone, and make another snapshot overdue.
@@ -105,8 +107,11 @@ class NewestSnapshot:
             not is_thorough and os.path.exists(newest.directory)
         ):
             return
-        with suppress(SnapshotError, StorageError):
+        try:
             if describe(newest.directory).size_bytes >= newest.size_bytes:
+                return
+        except (SnapshotError, StorageError) as exc:
+            if is_shortage(exc):
                 return
         logger.warning("%s: was deleted while the node ran", newest.directory)
         self.snapshot, self.before_interim, self.is_overdue = None, None, True

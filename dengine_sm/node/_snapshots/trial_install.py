@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from dengine_sm._base.shortage import is_shortage, raise_if_shortage
 from dengine_sm._base.threads import in_thread
 from dengine_sm._capabilities import is_reproducible, length_of
 from dengine_sm._loader.source import (
@@ -155,8 +156,9 @@ async def try_install(
         try:
             await _install(machine, snapshot, directory, length, writer)
         except Exception as exc:
-            if is_full_disk(exc) or isinstance(exc, MemoryError):
+            if is_full_disk(exc) or is_shortage(exc):
                 raise NotCheckedError(f"there is no room for a second state: {exc!r}") from exc
+            raise_if_shortage(exc, snapshot.directory)
             cause = exc if isinstance(exc, SnapshotError) else f"{type(exc).__name__}: {exc}"
             raise SnapshotError(
                 f"{source.name!r} cannot install the snapshot at "

@@ -49,6 +49,7 @@ import attrs
 from dengine_sm._backup.ownership import NOTE_FILE, restore_command
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.platform import boot_id as _boot_id
+from dengine_sm._base.shortage import is_shortage, matching, suppress_unless_shortage
 from dengine_sm._identity import IDENTITY_FILE as _STATE_ID
 from dengine_sm._identity import identity_of, is_copy
 from dengine_sm.contract import LogId, Survives
@@ -303,7 +304,7 @@ class DataDirectory:
     def cluster_id(self) -> int:
         """Return the id in the file CLUSTER_ID; create one if the file is missing or damaged."""
         path = self.path / "CLUSTER_ID"
-        with suppress(StorageError, ValueError):
+        with suppress_unless_shortage(StorageError, ValueError):
             match decode(read_file(path)):
                 case [1, int(number)]:
                     return number
@@ -322,14 +323,14 @@ class DataDirectory:
         listed = self._listed()
         paths = [
             path
-            for path in self.path.glob("state-*")
+            for path in matching(self.path, "state-*")
             if path.name[6:].isdecimal()
             and (path.name in listed or path == self.state or os.path.exists(path / _STATE_ID))
         ]
         return sorted(paths, key=_number_of)
 
     def _listed(self) -> list[str]:
-        with suppress(StorageError, ValueError):
+        with suppress_unless_shortage(StorageError, ValueError):
             match decode(read_file(self.path / "STATES")):
                 case [1, list(names)]:
                     return names
@@ -478,10 +479,12 @@ class DataDirectory:
             try:
                 with storage_errors(self.path / self._record.name, "sync"):
                     sync_state(self.path / self._record.name)
-            except StorageError:
+            except StorageError as exc:
                 # After a failed sync, a second one would report success although data is missing.
                 # So the state is recorded as not sound, and the next start rebuilds it.
-                self._write(attrs.evolve(self._record, backend=""))
+                # After a shortage, the state stays recorded as open, as it does after a kill.
+                if not is_shortage(exc):
+                    self._write(attrs.evolve(self._record, backend=""))
                 raise
             self._write(
                 attrs.evolve(self._record, was_closed=1, sessions=sessions, **attrs.asdict(applied))
@@ -541,7 +544,7 @@ def _reached(record: _Record | None) -> LogId:
 def _read_record(data_dir: Path) -> _Record | None:
     """Read the file STATE; return None if it is missing or damaged, and refuse a later version."""
     path, content = data_dir / "STATE", b""
-    with suppress(StorageError, ValueError, TypeError):
+    with suppress_unless_shortage(StorageError, ValueError, TypeError):
         match decode(content := read_file(path)):
             case [str(name), *rest] if name.startswith("state-") and name[6:].isdigit():
                 return _Record(name, *rest)

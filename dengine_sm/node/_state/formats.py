@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 import attrs
 
+from dengine_sm._base.shortage import is_shortage, matching, suppress_unless_shortage
 from dengine_sm.contract import LogId
 from dengine_sm.errors import DataLossError, SnapshotError, SnapshotFormatError, StorageError
 from dengine_sm.files import read_file, storage_errors
@@ -74,7 +75,7 @@ class EarlierDirectory(Protocol):
 
 def _has(data_dir: Path, *patterns: str) -> bool:
     with storage_errors(data_dir, "open"):
-        return any(any(data_dir.glob(pattern)) for pattern in patterns)
+        return any(matching(data_dir, pattern) for pattern in patterns)
 
 
 def _is_own(data_dir: Path) -> bool:
@@ -86,7 +87,7 @@ def _is_own(data_dir: Path) -> bool:
     if _has(data_dir, *_OWN):
         return True
     for name in ("STATE", "STATES"):
-        with suppress(StorageError):
+        with suppress_unless_shortage(StorageError):
             if read_file(data_dir / name):
                 return True
     return False
@@ -140,6 +141,7 @@ def stored_formats(data_dir: Path) -> dict[Path, str]:
                 found[path] = describe(path).metadata.format
             except SnapshotFormatError:
                 raise
-            except (SnapshotError, StorageError):
-                continue
+            except (SnapshotError, StorageError) as exc:
+                if is_shortage(exc):
+                    raise
     return {path: name for path, name in found.items() if name}

@@ -16,6 +16,7 @@ from dengine_sm._base.format_names import as_custom, as_declared, check_readable
 from dengine_sm._base.library_errors import is_error
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.short_traceback import one_line
+from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm._base.threads import in_thread
@@ -221,6 +222,7 @@ class MachineManager:
                     await in_thread(machine.stop)
                 if is_full_disk(exc):  # the state may be sound, and a second one needs more room
                     raise
+                raise_if_shortage(exc, path)
                 reason = f"it does not open: {exc}"
             else:
                 await self._check_applied(applied)

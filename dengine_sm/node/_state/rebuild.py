@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from dengine_sm._base.format_names import as_declared, check_readable
+from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.threads import in_thread
 from dengine_sm._capabilities import is_reproducible
@@ -108,6 +109,7 @@ async def _install(
     try:
         await install_into(machine, snapshot.metadata, snapshot.directory)
     except Exception as exc:
+        raise_if_shortage(exc, snapshot.directory)
         if loads_verified_copy(machine):
             await in_thread(snapshot.verify)  # damage is no fault of the machine's code
         is_reported = isinstance(exc, SnapshotError)

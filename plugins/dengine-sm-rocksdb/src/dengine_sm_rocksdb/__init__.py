@@ -7,8 +7,10 @@ it is then as of the latest table file, and the node applies what followed.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 from dengine_sm.contract import Survives
@@ -25,6 +27,7 @@ else:
 __all__ = ["Compression", "RocksDBEngine", "RocksDBOptions", "RocksDBView", "dengine_sm_backends"]
 
 _PAGE_BYTES = 1 << 20
+_FILES_AT_START = 6
 
 
 class RocksDBView:
@@ -72,6 +75,11 @@ class RocksDBEngine(Engine):
 
     def open(self) -> None:
         """Open the database."""
+        # RocksDB misreports running out of descriptors early in its start, and then even refuses
+        # the directory until the process ends. So the shortage is met here first.
+        with ExitStack() as files:
+            for _ in range(_FILES_AT_START):
+                files.enter_context(open(os.devnull, "rb", buffering=0))
         self._database = Database(self._directory, self._tuning)
         self.get = self._database.get  # type: ignore[method-assign]  # without a call between
 

@@ -7,6 +7,7 @@ never syncs: writes run on the event loop, and a sync would stop it for up to a 
 from __future__ import annotations
 
 import errno
+import os
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -115,8 +116,10 @@ class SQLiteView:
 class SQLiteReader:
     """Read-only connections: one that may write deletes the log if it is the last to close."""
 
-    def __init__(self, connect: Callable[[], sqlite3.Connection], setup: str) -> None:
-        self._connect, self._setup = connect, setup
+    def __init__(
+        self, connect: Callable[[], sqlite3.Connection], setup: str, path: Path | None = None
+    ) -> None:
+        self._connect, self._setup, self._path = connect, setup, path
         self._idle: list[_Borrowed] | None = []
 
     def _borrow(self) -> tuple[_Borrowed, list[_Borrowed]]:
@@ -126,8 +129,10 @@ class SQLiteReader:
             return idle.pop(), idle
         except IndexError:
             pass
-        borrowed = _Borrowed(self._connect())
-        borrowed.connection.execute(self._setup)  # takes a lock, so only now that it has an owner
+        with _disk_errors(self._path):
+            borrowed = _Borrowed(self._connect())
+            # This takes a lock, so it runs only now that the connection has an owner.
+            borrowed.connection.execute(self._setup)
         return borrowed, idle
 
     def get(self, key: bytes) -> bytes | None:
@@ -188,7 +193,9 @@ class SQLiteEngine(Engine):
         copied, has_ended = self._read_note()
         if has_ended and self._stamp.shows_write_since(copied):
             raise CorruptionError(f"{self._path}: another program has written to it")
-        with _disk_errors():
+        with _disk_errors(self._path), ExitStack() as on_failure:
+            # The file stays open, so that `close` needs no free descriptor for its checkpoint.
+            self._notes = on_failure.enter_context(open(self._checkpoint, "r+b", buffering=0))
             self._writer = self._connect("rwc", _WRITER_WAIT_S)
             try:
                 self._writer.execute(self._setup)
@@ -205,16 +212,21 @@ class SQLiteEngine(Engine):
                 self._copied = copied if has_ended else -1
                 self._stamp.accept(self._copied)
                 self._copy_log()
-            except BaseException:
+            except BaseException as exc:
                 self._writer.close()
+                if isinstance(exc, OSError | MemoryError):
+                    self._stamp.renew(-1)  # closing has copied the log, which is no foreign write
                 raise
-        self._reader = SQLiteReader(lambda: self._connect("ro", _WRITER_WAIT_S), self._setup)
+            on_failure.pop_all()
+        self._reader = SQLiteReader(
+            lambda: self._connect("ro", _WRITER_WAIT_S), self._setup, self._path
+        )
 
     def open_shared_reader(self) -> SQLiteReader:
         """Open the state for reading, beside a writer in any process."""
         copied, has_ended = self._read_note()  # before the view, which cannot be older then
-        reader = SQLiteReader(lambda: self._connect("ro", _READER_WAIT_S), self._setup)
-        with _disk_errors(), ExitStack() as on_failure:
+        reader = SQLiteReader(lambda: self._connect("ro", _READER_WAIT_S), self._setup, self._path)
+        with _disk_errors(self._path), ExitStack() as on_failure:
             on_failure.callback(reader.close)
             with closing(reader.view()) as view:
                 lacks_log = not self._log.stat().st_size and not self._read_note()[1]
@@ -225,7 +237,7 @@ class SQLiteEngine(Engine):
 
     def check_pages(self, is_closing: Callable[[], bool]) -> None:
         """Check the pages beside the writes."""
-        with _disk_errors(), closing(self._connect("ro", _WRITER_WAIT_S)) as connection:
+        with _disk_errors(self._path), closing(self._connect("ro", _WRITER_WAIT_S)) as connection:
             connection.set_progress_handler(is_closing, _CHECK_STEPS)
             try:
                 self._check_pages(connection)
@@ -285,12 +297,17 @@ class SQLiteEngine(Engine):
         return copied, has_ended
 
     def _note(self, has_ended: int) -> None:
-        with open(self._checkpoint, "r+") as file:  # ext4 syncs a file that was truncated
-            file.write(f"{self._writes:20} {has_ended}")
+        self._notes.seek(0)  # the file is overwritten, because ext4 syncs one that was truncated
+        self._notes.write(f"{self._writes:20} {has_ended}".encode())
 
     def close(self) -> None:
         """Copy the log, and disconnect."""
-        with _disk_errors(), ExitStack() as after_writer, closing(self._writer):
+        with (
+            _disk_errors(self._path),
+            self._notes,
+            ExitStack() as after_writer,
+            closing(self._writer),
+        ):
             self._reader.close()
             self._copy_log()
             if self._copied != self._writes:
@@ -324,7 +341,7 @@ class SQLiteEngine(Engine):
             (bytearray(key), bytearray(value)) for key, value in rows.items() if value is not None
         )
         deleted = [(key,) for key, value in rows.items() if value is None]
-        with _disk_errors():
+        with _disk_errors(self._path):
             self._limit_log()
             with self._writer:
                 self._writer.execute("BEGIN")
@@ -339,15 +356,35 @@ def _get(connection: sqlite3.Connection, key: bytes) -> bytes | None:
 
 
 @contextmanager
-def _disk_errors() -> Iterator[None]:
+def _disk_errors(database: Path | None) -> Iterator[None]:
     """Raise OSError where the disk refuses; the node takes other errors for damage."""
     try:
         yield
     except sqlite3.OperationalError as exc:
         refusals = {sqlite3.SQLITE_FULL: errno.ENOSPC, sqlite3.SQLITE_IOERR: errno.EIO}
+        if exc.sqlite_errorcode == sqlite3.SQLITE_IOERR_NOMEM:
+            raise MemoryError(str(exc)) from exc
+        if exc.sqlite_errorcode == sqlite3.SQLITE_IOERR_SHMMAP:
+            text = f"{exc}: out of memory, or the file system lacks mmap, which SQLite needs"
+            raise OSError(errno.ENOMEM, text) from exc
+        # SQLite does not say why it cannot open a file, and may then open it only for reading.
+        is_unopened = exc.sqlite_errorcode & 0xFF in (
+            sqlite3.SQLITE_CANTOPEN,
+            sqlite3.SQLITE_READONLY,
+        )
+        if is_unopened and database and _may_open(database):
+            raise OSError(errno.EMFILE, f"{exc}; probably: {os.strerror(errno.EMFILE)}") from exc
         if code := refusals.get(exc.sqlite_errorcode & 0xFF):
             raise OSError(code, str(exc)) from exc
         raise
+
+
+def _may_open(database: Path) -> bool:
+    """Tell whether the files of a database give SQLite no reason to refuse them; open none."""
+    beside = [Path(f"{database}-{suffix}") for suffix in ("wal", "shm")]
+    files = [database, *filter(os.path.lexists, beside)]
+    is_allowed = all(os.access(one, os.R_OK | os.W_OK) for one in (database.parent, *files))
+    return is_allowed and all(map(Path.is_file, files))
 
 
 @hookimpl
