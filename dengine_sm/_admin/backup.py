@@ -13,6 +13,7 @@ import attrs
 from dengine_sm._admin.recover import copy_files, scratch_for
 from dengine_sm._backup.takeover import keep_backup
 from dengine_sm._base.deprecation import adapter
+from dengine_sm._base.os_errors import needing
 from dengine_sm._base.threads import in_thread
 from dengine_sm._history.shared_log import unopened_log
 from dengine_sm.config import BackupSection, NodeConfig
@@ -69,7 +70,8 @@ def _copy_directory(directory: DataDirectory, target: Path) -> None:
             (target / "snapshots").mkdir()
             # Links are enough, because the node on the copy never deletes a linked snapshot.
             for path in SnapshotStore(directory.snapshots).paths():
-                (target / "snapshots" / path.name).symlink_to(path.absolute())
+                with needing("symbolic links", may_be_denied=True):
+                    (target / "snapshots" / path.name).symlink_to(path.absolute())
         if (directory.path / "STATE").is_file():
             shutil.copyfile(directory.path / "STATE", target / "STATE")
         for folder in folders:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -25,6 +24,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.deprecation import adapter
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.threads import in_thread
 from dengine_sm._capabilities import Capabilities
@@ -190,28 +190,24 @@ def scratch_for(source: MachineSource) -> Iterator[Path]:
     At the end, the backend destroys their states, which also removes data that it keeps on a
     server.
     """
-    with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+    with temporary_directory() as scratch:
         try:
-            yield Path(scratch)
+            yield scratch
         finally:
-            source.discard_tree(Path(scratch))
+            source.discard_tree(scratch)
 
 
 def copy_files(source: Path, target: Path) -> None:
     """Copy the regular files of a directory and its subdirectories, following links."""
-
-    def others(folder: str, names: list[str]) -> list[str]:
-        paths = [Path(folder, name) for name in names]
-        return [
-            path.name
-            for path in paths
-            if path.name == "lost+found" or not (path.is_file() or path.is_dir())
-        ]
-
+    # `copytree` would also copy modes and times, which not every file system can set.
     with storage_errors(source, f"copy it to {target}"):
-        shutil.copytree(source, target, ignore=others, copy_function=shutil.copyfile)
-        for folder, _, _ in os.walk(target):
-            Path(folder).chmod(0o700)  # the original may be read-only
+        paths = [path for path in source.iterdir() if path.name != "lost+found"]
+        target.mkdir(0o700, parents=True)
+        for path in paths:
+            if path.is_dir():
+                copy_files(path, target / path.name)
+            elif path.is_file():
+                shutil.copyfile(path, target / path.name)
 
 
 async def _recover_first_release(

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import attrs
 
@@ -14,6 +12,7 @@ from dengine_sm._admin.recover import scratch_for
 from dengine_sm._backup.reader import DAMAGE, InContinuousBackup, despite_expiry, in_target
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import check_known, other_machine
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._history.archive import check_archive, unpack_backup
@@ -77,8 +76,8 @@ def check_backup(backup: ByteStream, installer: Installer | None = None) -> Snap
         SnapshotError: it is damaged, of an unknown format, or the installer fails on it.
     """
     if installer:
-        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
-            installer.install(snapshot := unpack_backup(backup, Path(scratch)))
+        with temporary_directory() as scratch:
+            installer.install(snapshot := unpack_backup(backup, scratch))
             return snapshot.metadata
     return check_archive(backup)
 
@@ -190,10 +189,10 @@ def verify_continuous(
 
     def attempt() -> Verified:
         with (
-            TemporaryDirectory(prefix="dengine-sm-") as scratch,
-            in_target(where, Path(scratch), branch) as backup,
+            temporary_directory() as scratch,
+            in_target(where, scratch, branch) as backup,
         ):
-            return _verify_branch(backup, Path(scratch, "verified"), report, installer)
+            return _verify_branch(backup, scratch / "verified", report, installer)
 
     return despite_expiry(attempt)
 

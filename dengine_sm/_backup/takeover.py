@@ -164,7 +164,9 @@ class Takeover:
         """
         directory = self._scratch / "trial"
         for path in SnapshotStore(data_dir / "snapshots").paths() if start.index else ():
-            shutil.copytree(path, directory / "snapshots" / path.name)
+            (copy := directory / "snapshots" / path.name).mkdir(0o700, parents=True)
+            for file in path.iterdir():
+                shutil.copyfile(file, copy / file.name)
         create_log(directory / "log", start, (time_ms, 0), self._backup.blocks(start))
         return directory
 

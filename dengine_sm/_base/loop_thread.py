@@ -39,7 +39,7 @@ class _BaseLoop(asyncio.SelectorEventLoop):
     def __del__(self) -> None:
         # Without free descriptors, the constructor fails, and asyncio cannot close what it leaves.
         if hasattr(self, "pool"):
-            super().__del__()  # type: ignore[misc]  # asyncio's stubs lack the method
+            super().__del__()
 
     def _write_to_self(self) -> None:
         """Wake the loop as asyncio does, but pass a signal handler's exception on to the caller.

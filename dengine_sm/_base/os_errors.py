@@ -1,9 +1,34 @@
-"""The text of an `OSError`, for a message that begins with a path."""
+"""Makes the text of an `OSError` say which files, and which missing feature, it is about."""
 
 from __future__ import annotations
 
+import errno
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+
+UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOLCK, errno.EINVAL)
+"""The errors with which a file system refuses a call that it does not implement."""
+
+
+def note_need(error: OSError, feature: str, *, may_be_denied: bool = False) -> None:
+    """Add to an error that the file system needs a feature, if it may be about the lack of that.
+
+    `may_be_denied` says that some file systems report the lack as a missing permission.
+    """
+    if error.errno in UNSUPPORTED or (may_be_denied and error.errno == errno.EPERM):
+        error.strerror = f"{error.strerror} (this needs a file system with {feature})"
+
+
+@contextmanager
+def needing(feature: str, *, may_be_denied: bool = False) -> Iterator[None]:
+    """Call `note_need` for an `OSError` of the block."""
+    try:
+        yield
+    except OSError as exc:
+        note_need(exc, feature, may_be_denied=may_be_denied)
+        raise
 
 
 def reason_of(error: OSError, path: Path) -> str:

@@ -12,6 +12,8 @@ from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 
+from dengine_sm._base.os_errors import needing
+
 if sys.platform == "win32":
     _refusal = SystemExit if Path(sys.argv[0]).stem == "dengine-sm" else ImportError
     raise _refusal(
@@ -44,7 +46,8 @@ def sync(fd: int) -> None:
             # raised, because a second sync after an I/O error could falsely succeed.
             if exc.errno not in _UNSUPPORTED:
                 raise
-    os.fsync(fd)
+    with needing("fsync of files and directories"):
+        os.fsync(fd)
 
 
 def sync_data(fd: int) -> None:
@@ -63,7 +66,8 @@ def lock(fd: int, *, is_shared: bool) -> None:
     Raises:
         BlockingIOError: the file is locked already.
     """
-    fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    with needing("file locks"):
+        fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
 def unlock(fd: int) -> None:

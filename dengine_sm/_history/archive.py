@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -15,6 +14,7 @@ import attrs
 
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.format_names import check_known
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._history import bolt, etcd_import
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError
@@ -77,8 +77,8 @@ def check_archive(backup: ByteStream) -> SnapshotMetadata:
     if stream.is_dsnap:
         return adapter(EarlierBackup).check_backup(stream)
     if stream.is_etcd:
-        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
-            return attrs.evolve(_convert_etcd(stream, Path(scratch))[0], format="etcd")
+        with temporary_directory() as scratch:
+            return attrs.evolve(_convert_etcd(stream, scratch)[0], format="etcd")
     metadata = verify_archive(stream)
     check_known(metadata.format)
     return metadata

@@ -17,6 +17,7 @@ import attrs
 from dengine_sm._base import inputs, location_text
 from dengine_sm._base.defaults import DATA_DIR, is_given
 from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.os_errors import needing
 from dengine_sm.config import LogSection, NodeConfig
 from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import LogBackend, find_by_scheme, structure_options, without_secrets
@@ -153,7 +154,8 @@ def make_private(root: Path) -> None:
     if (found := root.lstat()).st_uid != os.geteuid() or root.is_symlink():
         raise PermissionError("it belongs to another user, or is a link")
     if found.st_mode & 0o077:
-        root.chmod(0o700)
+        with needing("file modes", may_be_denied=True):
+            root.chmod(0o700)
 
 
 def _key_in(root: Path) -> bytes:
@@ -169,5 +171,6 @@ def _read_or_create_key(root: Path) -> bytes:
         # A rename would let the last of several starting workers replace the key of the first.
         with tempfile.NamedTemporaryFile(dir=root, buffering=0) as new, suppress(FileExistsError):
             new.write(secrets.token_bytes(32))
-            os.link(new.name, path)
+            with needing("hard links", may_be_denied=True):
+                os.link(new.name, path)
     return path.read_bytes()

@@ -11,13 +11,12 @@ import asyncio
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from dengine_sm._base.call_format import names_machine
 from dengine_sm._base.codec import decode_any
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.loop_thread import run_in_new_loop
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import awaited, in_thread
 from dengine_sm._traits import traits_of
@@ -146,9 +145,9 @@ class Commands:
         return True
 
     async def _try(self) -> bool:
-        with TemporaryDirectory(prefix="dengine-sm-check-") as scratch:
-            self._source.claim(Path(scratch))
-            machine = self._source.create(Path(scratch))
+        with temporary_directory("dengine-sm-check-") as scratch:
+            self._source.claim(scratch)
+            machine = self._source.create(scratch)
             try:
                 await awaited(machine.start())
                 with suppress(Exception):  # such a command would stop the node

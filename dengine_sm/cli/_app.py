@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import importlib
 import io
 import re
@@ -13,15 +14,25 @@ from typing import Any, TypeVar
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._base.os_errors import UNSUPPORTED
+from dengine_sm._base.scratch import no_temporary_directory
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.version import VERSION
 from dengine_sm.cli import _exit_codes, _index
 from dengine_sm.cli._terminal import escape_terminals
 from dengine_sm.cli._types import as_typed
-from dengine_sm.errors import ConfigError, DEngineError, PluginError, StorageLockedError
+from dengine_sm.errors import (
+    ConfigError,
+    DEngineError,
+    PluginError,
+    StorageError,
+    StorageLockedError,
+)
 
 T = TypeVar("T")
 
 _URLS = "dengine_sm.urls"
+_REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOSPC, errno.EDQUOT)
 
 
 class CommandGroup(click.Group):
@@ -43,7 +54,8 @@ class CommandGroup(click.Group):
                 1, "w", encoding=encoding, errors=errors, closefd=False
             )
         try:
-            return super().invoke(ctx)
+            with _errors_of_the_host():
+                return super().invoke(ctx)
         except click.ClickException as exc:  # click quotes the arguments that it refuses
             vars(exc)["message"] = _without_passwords(exc.message, ctx)
             raise
@@ -107,6 +119,24 @@ class CommandGroup(click.Group):
         for title, rows in _sections(self).items():
             with formatter.section(title):
                 formatter.write_dl([(f"{name:11}", text) for name, text in rows])
+
+
+@contextlib.contextmanager
+def _errors_of_the_host() -> Iterator[None]:
+    """Turn an error that says what the host lacks or forbids into one of this package's errors.
+
+    Any other error is left as it is, because it may be a bug whose traceback is needed.
+    """
+    try:
+        yield
+    except (DEngineError, click.ClickException):
+        raise
+    except Exception as exc:
+        if isinstance(exc, FileNotFoundError) and "No usable temporary directory" in str(exc):
+            raise no_temporary_directory(exc) from exc
+        if getattr(exc, "errno", None) in (*_REFUSALS, *UNSUPPORTED) or is_shortage(exc):
+            raise StorageError(str(exc) or "out of memory") from exc
+        raise
 
 
 def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:

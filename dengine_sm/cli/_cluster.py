@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import signal
 import sys
-import tempfile
 from pathlib import Path
 from typing import Any
 
 import attrs
 import click
 
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, example, main, run_async
@@ -213,8 +213,8 @@ def seed(
     single = "for a single node, run: dengine-sm restore BACKUP --target DIRECTORY"
     config = target.require(Kind.LOG, advice=dict.fromkeys(Kind, single)).config()
     is_archive = source.kind is Kind.ARCHIVE
-    with tempfile.TemporaryDirectory(prefix="dengine-sm-") as name:
-        work, engine = Path(name), config.log.engine
+    with temporary_directory() as work:
+        engine = config.log.engine
         log, options = unopened_log(config, work / "log")
         if getattr(log, "seed", None) is None:
             raise ConfigError(f"the log {engine!r} cannot be seeded: it has no method 'seed'")

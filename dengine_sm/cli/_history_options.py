@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory, mkdtemp
+from tempfile import mkdtemp
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,6 +13,7 @@ import click
 from dengine_sm._backup.reader import InContinuousBackup, despite_expiry
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment, moment
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._history import wire
 from dengine_sm._history.open import open_source
 from dengine_sm._history.source import LogRange, Source, range_of
@@ -57,7 +58,7 @@ def read_range(
     """
     target = source.target if isinstance(source, Ask) else source
     with ExitStack() as stack:
-        scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
+        scratch = stack.enter_context(temporary_directory())
         if isinstance(source, Ask) and _needs_node(target):
             file = stack.enter_context(open(scratch / "sent", "w+b"))
             with storage_errors(scratch, "write"):

@@ -19,7 +19,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from itertools import islice
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import attrs
@@ -30,6 +29,7 @@ from dengine_sm._base import inputs
 from dengine_sm._base.location_text import is_of_a_node
 from dengine_sm._base.password_masking import shown_location
 from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.structuring import structure
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.cli import _exit_codes
@@ -356,7 +356,7 @@ def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
         if at is None and _is_served(ask.target):
             if cls is None and (client := ask(_of_application)):
                 return _dump.print_lines(_dump.lines_of_node(client, os.fsdecode(prefix)))
-            file = Path(stack.enter_context(TemporaryDirectory()), "backup.tar")
+            file = stack.enter_context(temporary_directory()) / "backup.tar"
             ask(lambda client: write_backup(client.backup(), file))
             source = Target(parse(file))
         log_range, scratch = stack.enter_context(read_range(source, None, at))

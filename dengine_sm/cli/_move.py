@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import click
 
 from dengine_sm._admin.move import to_directory, to_log
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._backup import _write_stopped
@@ -62,13 +62,13 @@ def move(text: str, target: Target, machine: str | None, as_json: bool) -> None:
     advice = dict.fromkeys(Kind, "use: dengine-sm move DIRECTORY --target URL, or the reverse")
     advice |= {Kind.DIRECTORY: copy, Kind.LOG: between_logs}
     target.require(Kind.LOG if old.kind is Kind.DIRECTORY else Kind.DIRECTORY, advice=advice)
-    with TemporaryDirectory(prefix="dengine-sm-") as scratch:
+    with temporary_directory() as scratch:
         if old.kind is Kind.DIRECTORY:
-            facts, lines = _to_log(old.path, target.config(), machine, Path(scratch))
+            facts, lines = _to_log(old.path, target.config(), machine, scratch)
         elif machine is not None:
             raise click.UsageError("--machine: a move to a directory needs no code")
         else:
-            facts, lines = _to_directory(source.config(), target.data().path, Path(scratch))
+            facts, lines = _to_directory(source.config(), target.data().path, scratch)
     head = f"{facts['to']}: has everything up to position {facts['position']}, and is verified"
     print_result(as_json, facts, "\n".join([head, *lines]))
 

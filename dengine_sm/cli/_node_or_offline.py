@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -35,6 +34,7 @@ from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.retries import Backoff
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.threads import in_daemon, in_thread
 from dengine_sm._connect.primary.node_runner import private_server, require_deployed
 from dengine_sm._history.open import open_source
@@ -121,8 +121,7 @@ async def node_for(
     data, config = target.data(), target.config_of_data()
     data.require_data()
     async with AsyncExitStack() as stack:
-        temporary = TemporaryDirectory(prefix="dengine-sm-", ignore_cleanup_errors=True)
-        scratch = Path(stack.enter_context(temporary))
+        scratch = stack.enter_context(temporary_directory())
         request = _Request(data, scratch, machine, runs_code, question)
         # Ctrl-C may abandon this daemon thread, which is safe because it only reads from servers.
         if data.kind is Kind.LOG:
@@ -273,9 +272,14 @@ def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: boo
         raise ConfigError(
             f"{data}: has no log of its own; give its .toml file or its log's URL as --target"
         )
-    # The owner's node could not use the files that this process would create.
-    if (owner := path.stat().st_uid) != os.geteuid():
-        raise ConfigError(f"{data}: belongs to the user {owner}; run this command as that user")
+    # Another user's node could not use the files that this process would create. A volume often
+    # belongs to root, but each start of a node writes the file STATE anew.
+    owners = [one.stat().st_uid for one in (path, path / "STATE") if one.exists()]
+    if os.geteuid() not in owners:
+        raise ConfigError(
+            f"{data}: belongs to the user {owners[-1] or owners[0]}; run this command as that "
+            "user. If the service has a new user, start it once first"
+        )
     format, stored = next(iter(stored_formats(path).values()), ""), stored_by(path)
     if machine_for(format) is None and not (has_settings or machine):
         raise MissingCodeError(data, format)  # the options of a custom machine are not stored
@@ -292,11 +296,11 @@ def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: boo
 def describe(target: Target, format: str) -> dict[str, Any]:
     """Return the part of a status that needs no node."""
     facts: dict[str, Any] = {"format": format or None, "machine": None}
-    with TemporaryDirectory(prefix="dengine-sm-") as scratch:
+    with temporary_directory() as scratch:
         if (data := target.data()).kind is Kind.LOG:
-            with on_servers(target.config(), Path(scratch)) as log:
+            with on_servers(target.config(), scratch) as log:
                 return facts | {"shared_log": log.describe()}
-        with open_source(data, Path(scratch)) as source:
+        with open_source(data, scratch) as source:
             facts["commit_index"] = range_of(source, None, None).last.index
     return of_copy(facts, data)
 

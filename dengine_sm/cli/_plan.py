@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -12,6 +11,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.format_names import application_format
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._connect.target import Directory, history_in
 from dengine_sm._history.source import LogRange, NoHistoryError
 from dengine_sm._locations.parsing import Kind, parse
@@ -128,7 +128,7 @@ def _read(stack: ExitStack, ask: Ask, machine: str, data_name: str) -> tuple[Log
             log_range, scratch = stack.enter_context(read_range(ask.target, None, None))
             if log_range.data_name == data_name:
                 return log_range, scratch
-    file = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")), "backup")
+    file = stack.enter_context(temporary_directory()) / "backup"
     fetch_backup(file, machine, ask)
     return stack.enter_context(read_range(Target(parse(file)), None, None))
 

@@ -16,6 +16,8 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.location_text import file_path
+from dengine_sm._base.os_errors import needing
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.setting_names import reworded
 from dengine_sm.files import storage_errors, sync_path
 
@@ -139,7 +141,8 @@ def replacing(file: Path) -> Iterator[Path]:
     with directory:
         yield (aside := Path(directory.name, "output"))
         with storage_errors(file, "write"):
-            aside.chmod(0o600)  # as private as the data directory
+            with needing("file modes", may_be_denied=True):
+                aside.chmod(0o600)  # as private as the data directory
             sync_path(aside)
             os.replace(aside, target)
             sync_path(target.parent)
@@ -166,8 +169,8 @@ def _is_stream(name: str) -> bool:
 def _temporary(typed: str, ctx: click.Context, name: str) -> Path:
     if ctx.parent is not None:  # click leaves a context open when a later argument is wrong
         ctx.parent.call_on_close(ctx.close)
-    directory = ctx.with_resource(TemporaryDirectory(prefix="dengine-sm-"))
-    path = Path(directory, Path(name).name)
+    directory = ctx.with_resource(temporary_directory())
+    path = directory / Path(name).name
     ctx.meta.setdefault(_TYPED, {})[str(path)] = typed
     return path
 

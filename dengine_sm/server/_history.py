@@ -6,11 +6,11 @@ from collections.abc import Generator
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.threads import Worker, in_thread
 from dengine_sm._history.open import open_source
 from dengine_sm._history.source import InDirectory, range_of
@@ -86,7 +86,7 @@ def _moment(sent: node_pb.Moment) -> Moment:
 
 def _pieces(node: Node, since: Moment | None, until: Moment | None) -> Generator[bytes]:
     with (
-        TemporaryDirectory(prefix="dengine-sm-") as scratch,
-        open_source(node.config, Path(scratch)) as source,
+        scratch_directory() as scratch,
+        open_source(node.config, scratch) as source,
     ):
         yield from pieces_of(range_of(source, since, until))

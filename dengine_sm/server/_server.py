@@ -16,6 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from dengine_sm import rpc
 from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.deprecation import old_parameters
+from dengine_sm._base.os_errors import note_need
 from dengine_sm._server_parts.commands import Commands
 from dengine_sm._server_parts.feed import Feed
 from dengine_sm._server_parts.quota import Space, number_of
@@ -33,6 +34,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.node import CutOffError, Node
 from dengine_sm.rpc import Call, Later, RpcError, Status
+from dengine_sm.rpc._unix import path_in
 from dengine_sm.server._access import Access, refuse_foreign
 from dengine_sm.server._calls import Calls, InvalidRequestError
 from dengine_sm.server._http import Counts, Traffic
@@ -348,11 +350,12 @@ async def _listen(server: rpc.Server) -> None:
     try:
         await server.start()
     except (OSError, ValueError, OverflowError) as exc:
-        raise ServerError(
-            f"cannot listen on {server.address!r}: {exc}; expected HOST:PORT with an address of "
-            "this machine and a free port",
-            address=server.address,
-        ) from exc
+        advice = "; expected HOST:PORT with an address of this machine and a free port"
+        if isinstance(exc, OSError) and path_in(server.address):
+            advice = ""
+            note_need(exc, "Unix sockets and file modes", may_be_denied=True)
+        text = f"cannot listen on {server.address!r}: {exc}{advice}"
+        raise ServerError(text, address=server.address) from exc
 
 
 def _needs_leader(method: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import logging
 import os
@@ -462,12 +463,16 @@ def directory_bytes(directory: Path) -> int:
     return size
 
 
+_UNSUPPORTED = (errno.ENOLCK, errno.ENODEV, errno.ENOTSUP, errno.ENOSYS, errno.EPERM)
+"""The errors of a file system that lacks a feature. A library has only their messages."""
+
+
 @contextmanager
 def engine_errors(directory: Path, action: str) -> Iterator[None]:
     """Translate an engine's exceptions in the block into this package's errors.
 
-    An `OSError`, a full disk, or a shortage of descriptors or memory becomes `StorageError`. Any
-    other error counts as damage, and becomes `CorruptionError`.
+    An `OSError`, a full disk, a missing feature of the file system, or a shortage of descriptors or
+    memory becomes `StorageError`. Any other error counts as damage, and becomes `CorruptionError`.
     """
     try:
         yield
@@ -479,7 +484,10 @@ def engine_errors(directory: Path, action: str) -> Iterator[None]:
             raise_if_shortage(exc, directory)
         if isinstance(exc, DEngineError):
             raise
-        error = StorageError if refused else CorruptionError
+        is_unsupported = any(os.strerror(number) in str(exc) for number in _UNSUPPORTED)
+        error = StorageError if refused or is_unsupported else CorruptionError
         kind = "" if isinstance(exc, LibraryError) else f"{type(exc).__name__}: "
         text = f"{directory}: cannot {action}: {kind}{exc}"
+        if is_unsupported:
+            text += " (this backend may need a file system with file locks, mmap or hard links)"
         raise error(text, path=directory) from exc

@@ -19,6 +19,7 @@ from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.primary.machine_part import PrimaryPart
 from dengine_sm._connect.primary.processes import LiveProcesses
 from dengine_sm._connect.primary.shared_retention import SharedRetention
+from dengine_sm._connect.primary.socket_directory import make_private, take_from_earlier_user
 from dengine_sm._connect.primary.start_failures import not_deployed
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._locations.log_urls import is_cache
@@ -143,7 +144,7 @@ class NodeRunner:
             check_server=lambda: check_server(node),
             is_undeclared=not directory.is_served,
             known_log=self._known_log,
-            on_locked=worker.note_lock,
+            on_locked=self._on_locked,
             head_start=self._head_start,
             on_applied=sockets.on_applied,
             waiting_workers=waiting_workers,
@@ -172,6 +173,10 @@ class NodeRunner:
         with storage_errors(directory.socket.parent, "create a socket"):
             await self._listen(node, servers, protocols, stack)
         return node
+
+    def _on_locked(self) -> None:
+        take_from_earlier_user(self._directory.socket.parent)
+        self._worker.note_lock()
 
     async def _start_node(self, node: Node) -> None:
         worker = self._worker
@@ -237,8 +242,7 @@ class NodeRunner:
         stack: AsyncExitStack,
     ) -> None:
         directory, membership = self._directory, self._worker.membership
-        directory.socket.parent.mkdir(mode=0o700, exist_ok=True)
-        directory.socket.parent.chmod(0o700)
+        make_private(directory.socket.parent)
         membership.enter()
         membership.count()  # removes the files of dead processes
         self._pass_on_replay(node)

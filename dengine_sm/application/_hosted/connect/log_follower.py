@@ -24,6 +24,7 @@ from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import in_thread
 from dengine_sm._history.shared_log import unopened_log
+from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._hosted.connect.read_cache import replayed
 from dengine_sm.application._runtime.queries import ReadableState
@@ -225,7 +226,8 @@ class LogFollower:
         path = self._config.node.data_dir
         if not published:
             return replayed(self._machine, path), Position()
-        with scratch_directory() as scratch:
+        caches = path.parent if is_cache(self._config) else None
+        with scratch_directory(fallback=caches) as scratch:
             snapshots = SnapshotStore(scratch / "fetched")
             snapshots.open()
             await manifest.fetch(published[0], directory := snapshots.new_directory("fetched"))

@@ -6,13 +6,12 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 import attrs
 
 from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._connect.custom_connection import AsyncCustomConnection, CustomConnection
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory, resolve
@@ -50,8 +49,8 @@ def sandbox(
     if not isinstance(connection, Connection | AsyncConnection):
         raise TypeError(f"expected a connection, observed {type(connection).__name__}")
     clock = ManualClock(_to_ms(datetime.now(UTC) if start is None else start))
-    with TemporaryDirectory(prefix="dengine-sm-sandbox-") as path:
-        directory = resolve(Path(path))
+    with temporary_directory("dengine-sm-sandbox-") as path:
+        directory = resolve(path)
         assert isinstance(directory, Directory)
         box = Sandbox(connection._opener, clock, connection._timeout_s)
         with connection._opener.redirected(attrs.evolve(directory, clock=clock)):

@@ -124,7 +124,9 @@ def open_shared_rows(
 def _require_safe(state: Path, engine: Engine) -> None:
     with storage_errors(state, "read"):
         # A reader may create lock files, and the node could not use those of another user.
-        if state.stat().st_uid != os.geteuid() or not os.access(state, os.W_OK):
+        # The file STATE belongs to the user who has last started a node.
+        owners = [one.stat().st_uid for one in (state, state.with_name("STATE"))]
+        if os.geteuid() not in owners or not os.access(state, os.W_OK):
             raise StorageError(f"{state}: belongs to another user, or is not writable", path=state)
         if not may_read_unchecked(state, engine):
             raise StorageError(f"{state}: only a node could check these files", path=state)

@@ -216,6 +216,9 @@ class SQLiteEngine(Engine):
                 self._writer.close()
                 if isinstance(exc, OSError | MemoryError):
                     self._stamp.renew(-1)  # closing has copied the log, which is no foreign write
+                if getattr(exc, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY:
+                    text = f"{exc} by another program, or: {os.strerror(errno.ENOLCK)}"
+                    raise OSError(errno.ENOLCK, text) from exc
                 raise
             on_failure.pop_all()
         self._reader = SQLiteReader(
