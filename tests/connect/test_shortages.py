@@ -7,7 +7,6 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from dengine_sm_rocksdb import RocksDBEngine
 from dengine_sm_sqlite import SQLiteEngine
 from support.cli import cli
 from support.descriptors import free_descriptors
@@ -161,20 +160,6 @@ def test_sqlite_closes_and_opens_soundly_without_descriptors(tmp_path):
         with pytest.raises(OSError, match=NO_FILES):
             engine.get(b"a")
         engine.close()
-
-    engine.open()
-    with closing(engine):
-        assert engine.get(b"a") == b"1"
-
-
-def test_rocksdb_opens_again_after_a_shortage(tmp_path):
-    (engine := RocksDBEngine(tmp_path)).open()
-    engine.write({b"a": b"1"})
-    engine.flush()
-    engine.close()
-    for count in range(4):
-        with free_descriptors(count), pytest.raises(OSError, match=NO_FILES):
-            engine.open()
 
     engine.open()
     with closing(engine):

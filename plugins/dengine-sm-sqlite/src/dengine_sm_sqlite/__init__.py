@@ -129,10 +129,12 @@ class SQLiteReader:
             return idle.pop(), idle
         except IndexError:
             pass
-        with _disk_errors(self._path):
+        with _disk_errors(self._path), ExitStack() as on_failure:
             borrowed = _Borrowed(self._connect())
+            on_failure.callback(borrowed.connection.close)
             # This takes a lock, so it runs only now that the connection has an owner.
             borrowed.connection.execute(self._setup)
+            on_failure.pop_all()
         return borrowed, idle
 
     def get(self, key: bytes) -> bytes | None:
