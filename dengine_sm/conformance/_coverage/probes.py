@@ -57,7 +57,7 @@ class Probes:
         self._places: list[tuple[SourceFile, ast.stmt | None]] = []
         """The statement that each probe precedes, or None for a probe within an expression."""
         self.previous: dict[int, int] = {}
-        """For the probe of a statement, that of the statement before it, or else around it."""
+        """For each probe, that of the statement before it, or else of the one around it."""
         self._compiled = {file: self._with_probes(file) for file in self.code.files}
         self._counters = _Counters([0] * len(self._places))
         self._ran: set[int] = set()
@@ -216,7 +216,9 @@ class _Inserter(ast.NodeTransformer):
         return block
 
     def _marked(self, value: ast.expr) -> ast.expr:
-        mark = _placed(f"{_PLACEHOLDER!r}.__setitem__({self._probe(None, None)}, 1)", value)
+        mark = _placed(
+            f"{_PLACEHOLDER!r}.__setitem__({self._probe(None, self._previous)}, 1)", value
+        )
         return ast.copy_location(ast.BoolOp(ast.Or(), [mark.value, value]), value)
 
 

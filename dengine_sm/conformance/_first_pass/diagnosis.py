@@ -210,7 +210,7 @@ class Diagnosis:
     def elsewhere(self, case: Case) -> None:
         """Test that a process with another hash seed and time zone gives the same answers."""
         if self._trial.subject.load:
-            hash_seeds.expect_same_elsewhere(case, self._chunks)
+            hash_seeds.expect_same_elsewhere(case, self._chunks, reads=self._reads)
 
     def with_reloads(self, case: Case) -> None:
         """Test that a replica that restarts or installs a snapshot gives the same answers."""

@@ -13,6 +13,7 @@ from typing import Any
 
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case, Chunks
+from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._harness.subject import Subject
@@ -47,21 +48,23 @@ def _compare(trial: Trial, hash_seed: int, chunks: Chunks) -> list[Finding]:
     return case.findings[:1]
 
 
-def expect_same_elsewhere(case: Case, chunks: Sequence[EntryBlock], hash_seed: int = 1) -> None:
+def expect_same_elsewhere(
+    case: Case, chunks: Sequence[EntryBlock], hash_seed: int = 1, reads: Reads | None = None
+) -> None:
     """Apply chunks in this process and in another; compare results and state after each chunk."""
     driver = case.open()
-    process = case.trial.spawn(replay, case.trial.directory(), chunks, hash_seed=hash_seed)
+    process = case.trial.spawn(replay, case.trial.directory(), chunks, reads, hash_seed=hash_seed)
     where = "in a process with another hash seed"
     case.history.insert(0, "(the other process orders sets differently, and has another time zone)")
     for chunk, (results, _, state) in zip(chunks, process, strict=True):
         case.expect_same_results(f"result of an entry {where}", chunk, driver.apply(chunk), results)
-        case.expect_same(f"the state {where}", driver.state(), state)
+        case.expect_same(f"the state {where}", driver.state(reads), state)
 
 
 def replay(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], reads: Reads | None = None
 ) -> Iterator[tuple[list[ApplyResult], LogId, Mapping[str, Any]]]:
     """Apply chunks to a new machine; yield the results, `last_applied()` and state after each."""
     driver = subject.open(directory)
     for chunk in chunks:
-        yield driver.apply(chunk), driver.last_applied(), driver.state()
+        yield driver.apply(chunk), driver.last_applied(), driver.state(reads)

@@ -32,6 +32,7 @@ _MOST_WAIT_MS = 800 * _DAY_MS
 _VERB_NAMES = {"op", "type", "kind", "cmd", "command", "action", "verb"}
 _MOST_LENGTH, _MOST_ITEMS = 70_000, 1100
 _MOST_WORD = 40
+_MOST_REFUSALS = 5
 
 
 class Editor:
@@ -65,13 +66,21 @@ class Editor:
         """The constants that may be a length or a count."""
 
     def varied(self, step: Step, run: Run) -> Step:
-        """Return a step with another value, with another field, or with a longer list."""
+        """Return a step with another value or field, two values swapped, or a longer list."""
         message, rng = step.message, self._rng
-        if message.form == "raw":
-            message = self._regrouped(message)[0]
+        if message.form == "raw" and rng.random() < 0.7:
+            message, at = self._regrouped(message)
+            if isinstance(piece := message.tree[1][at], bytes):
+                changed = message.holding((1, at), self._other(piece, "raw", run))
+                return attrs.evolve(step, message=changed)
         if rng.random() < (0.3 if self._is_aimed else 0.15) or not message.fields:
             return attrs.evolve(step, message=self._reshaped(message, run))
         path, old = self._field(message)
+        if rng.random() < (0.5 if isinstance(old, Reference) else 0.1):
+            alike = [one for one in message.fields[:12] if type(one[1]) is type(old)]
+            other, value = rng.choice(alike or [(path, old)])
+            if other != path and not (self._is_verb(old) or self._is_verb(value)):
+                return attrs.evolve(step, message=message.holding(path, value).holding(other, old))
         old = run.value_of(old) if isinstance(old, Reference) else old
         new = self._other(old, message.form, run)
         if self._is_verb(old) and self._is_verb(new):  # its answers would count for the wrong kind
@@ -99,10 +108,9 @@ class Editor:
             places, share = [((1, at), message.tree[1][at])], 0
         for path, old in message.fields[:12]:
             if isinstance(old, Reference):
-                if rng.random() < 0.7:
-                    message = message.holding(
-                        path, run.reference(old.kind, old.position, back, old.example)
-                    )
+                own = rng.choice((old.back, old.back + back, back, rng.randrange(4)))
+                moved = run.reference(old.kind, old.position, own, old.example)
+                message = message.holding(path, moved)
                 places += [(path, old)] * (rng.random() < 0.1)
             elif rng.random() < share * self._weight(message, path, old):
                 places.append((path, old))
@@ -160,15 +168,8 @@ class Editor:
         least = min((one.back for one in references), default=0)
         return _with_values(step, references, lambda one: attrs.evolve(one, back=one.back - least))
 
-    @staticmethod
-    def beyond(step: Step, inserted: Step) -> Step:
-        """Return a step without a wait, whose references pass over a step that now precedes it."""
-        references = [one for one in step.message.references if one.kind == inserted.kind]
-        step = _with_values(step, references, lambda one: attrs.evolve(one, back=one.back + 1))
-        return attrs.evolve(step, wait_ms=0)
-
-    def names_in(self, steps: Sequence[Step]) -> list[Any]:
-        """Choose the values that differ in each repetition of some steps: none, one, or all."""
+    def _names_in(self, steps: Sequence[Step]) -> list[Any]:
+        """Choose the values that differ in each repetition of some steps: none, some, or all."""
         rng = self._rng
         names = [
             value
@@ -177,27 +178,21 @@ class Editor:
             if type(value) in (str, bytes, int) and self._weight(step.message, path, value) == 1
         ]
         texts = [one for one in names if not isinstance(one, int)]
-        return rng.choice([[], self._some(names, 1), self._some(texts, 1), texts, names])
+        some = self._some(names, rng.choice((1, len(names) // 2 + 1)))
+        # With these, each repetition of a single step takes another of the earlier items.
+        references = steps[0].message.references * (len(steps) == 1 and rng.random() < 0.4)
+        return [*rng.choice([[], some, some, texts, names, names]), *references]
 
-    def repeated(
-        self, steps: Sequence[Step], names: Sequence[Any], count: int, run: Run
-    ) -> Iterator[Step]:
-        """Yield some steps `count` times, or until the machine keeps rejecting them."""
-        moves_back, refusals = len(steps) == 1 and self._rng.random() < 0.5, 0
-
-        def numbered(number: int, value: Any) -> Any:
-            if isinstance(value, Reference):  # each round takes another of the earlier items
-                return attrs.evolve(value, back=number) if moves_back else value
-            return _numbered(value, number + 1)
-
-        names = [*names, *(one for step in steps for one in step.message.references)]
-        for number in range(count):
-            before = len(run.accepted)
-            for step in steps:
-                yield _with_values(step, names, functools.partial(numbered, number))
-            refusals = refusals + 1 if len(run.accepted) == before else 0
-            if refusals == 2:
-                return
+    def repeated(self, steps: Sequence[Step], count: int, run: Run) -> Iterator[Step]:
+        """Yield some steps `count` times. If the last is rejected, other values are numbered."""
+        names, rounds, refusals = self._names_in(steps), 0, 0
+        while rounds < count and refusals < _MOST_REFUSALS:
+            numbered = functools.partial(_numbered, number=1 + rounds + refusals)
+            yield from (_with_values(step, names, numbered) for step in steps)
+            if run.done[-1].is_accepted:
+                rounds += 1
+            else:
+                names, refusals = self._names_in(steps), refusals + 1
 
     def count(self, most: int) -> int:
         """Return a length or a number of repetitions, mostly one that is next to a constant."""
@@ -309,8 +304,9 @@ class Editor:
     def _regrouped(self, message: Message, size: int = 0) -> tuple[Message, int]:
         """Join some pieces of raw bytes into one value; return the message and its position."""
         pieces, rng = message.tree[1] or [b""], self._rng
-        at = rng.choice((1, 1, -size, rng.randrange(len(pieces)))) % len(pieces)
-        end = at + (size or rng.choice((1, 2, 4, 8, 16, len(pieces))))
+        size = size or rng.choice((1, 2, 4, 4, 8, len(pieces)))
+        at = rng.choice((1, -size, rng.randrange(len(pieces)))) % len(pieces)
+        end = at + size
         if all(type(one) is bytes for one in pieces[at:end]):
             pieces = [*pieces[:at], b"".join(pieces[at:end]), *pieces[end:]]
         return message.holding((1,), pieces), at

@@ -36,7 +36,7 @@ class Reference:
     position: int
     """The position of the value among those that `values_of` finds in the answer."""
     back: int
-    """Which answer of that kind is meant: 0 for the latest, and 1 for the one before it."""
+    """Which of those answers is meant: 0 is the latest, 1 the one before, and -1 the oldest."""
     example: Any
     """The value that the reference replaces. It gives the type, and is used if no answer exists."""
 

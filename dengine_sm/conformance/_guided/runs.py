@@ -11,6 +11,7 @@ import attrs
 
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._first_pass.histories import History
+from dengine_sm.conformance._fuzz import hash_seeds
 from dengine_sm.conformance._guided.messages import Message, Reference, converted, values_of
 from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
 from dengine_sm.conformance._harness.case import Case
@@ -28,6 +29,7 @@ _MOST_WATCHED = 150
 _STATEMENTS_IN_A_STEP = 200
 _BYTES_IN_A_STEP = 4000
 _STEPS_OF_A_START = 20
+_STEPS_OF_A_PROCESS = 60
 
 
 @attrs.frozen
@@ -52,6 +54,7 @@ class Done(NamedTuple):
     is_accepted: bool
     counts: dict[int, int]
     """How often each probe has run during the step."""
+    answer: bytes
 
 
 class Run:
@@ -87,8 +90,11 @@ class Run:
         """Whether each query was answered; the latest comes last."""
         self._accepted_at_ms = 0
 
-    def follow(self, plan: Plan, *, restarts: bool = False) -> None:
-        """Run the steps. A replica from a snapshot, or after a restart, repeats the later ones."""
+    def follow(self, plan: Plan, *, restarts: bool = False, elsewhere: bool = False) -> None:
+        """Run the steps. A replica from a snapshot, or after a restart, repeats the later ones.
+
+        With `elsewhere`, a process with another hash seed repeats all of them too.
+        """
         trial = self._trial
         with Case(trial) as case:
             driver, replica = self._open(case), None
@@ -104,6 +110,8 @@ class Run:
                 self._reloads.append(len(self._log))
                 if self._has_replica:
                     replica = self._restarted(case) if restarts else self._installed(case, driver)
+            if elsewhere and self._log and trial.subject.load and not self.is_suspicious:
+                self._compare_elsewhere(driver)
         self.is_suspicious |= bool(case.findings)
         trial.discard()
 
@@ -146,6 +154,13 @@ class Run:
             self.is_suspicious |= results != self._results[begin:]
         self.is_suspicious |= differ(self._state(driver), self._state(replica))
 
+    def _compare_elsewhere(self, driver: Driver) -> None:
+        trial, reads = self._trial, query_reads(self._asked())
+        self.cost += _STEPS_OF_A_PROCESS
+        chunks = [EntryBlock.of(self._log)]
+        [(results, _, state)] = trial.spawn(hash_seeds.replay, trial.directory(), chunks, reads)
+        self.is_suspicious |= results != self._results or differ(self._state(driver), state)
+
     def _state(self, driver: Driver) -> dict[str, Any]:
         self.cost += (len(driver.reads) + len(asked := self._asked())) / 4
         return driver.state(query_reads(asked))
@@ -170,7 +185,7 @@ class Run:
         before = self._state(driver) if is_watched and not step.is_query else None
         take()
         is_accepted, answer = (self._ask if step.is_query else self._apply)(driver, data)
-        self.done.append(Done(step, is_accepted, counts := take()))
+        self.done.append(Done(step, is_accepted, counts := take(), answer or b""))
         self.cost += 1 + sum(counts.values()) / _STATEMENTS_IN_A_STEP
         self.cost += (len(data) + len(answer or b"")) / _BYTES_IN_A_STEP
         if is_accepted and answer:
@@ -202,6 +217,14 @@ class Run:
     def reference(self, kind: int, position: int, back: int, example: Any) -> Reference:
         """Return a reference to an answer so far; `back` may be -1 for the oldest, or too large."""
         return Reference(kind, position, back % max(len(self.answers.get(kind, ())), 1), example)
+
+    def pinned(self, step: Step) -> Step:
+        """Return a step whose references keep their present answers, whatever answers follow."""
+        message = step.message
+        for path, one in message.fields:
+            if isinstance(one, Reference) and (count := len(self.answers.get(one.kind, ()))):
+                message = message.holding(path, attrs.evolve(one, back=one.back % count - count))
+        return attrs.evolve(step, message=message)
 
     def value_of(self, reference: Reference) -> Any:
         """Return the value in an earlier answer that a reference stands for."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
@@ -17,11 +18,12 @@ from dengine_sm.conformance._guided.runs import Done, Plan, Run, Step
 from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._harness.trial import Trial
 
+_WORD = re.compile(rb"\w+")
 _MOST_EXAMPLES = 60
 _SHORT = 40
 """The most repetitions in an ordinary run. Larger counts have their own share of the steps."""
 _SHARE_OF_LONG = 0.35
-_STEPS_BETWEEN_SAMPLES = 5000
+_STEPS_BETWEEN_SAMPLES = 10_000
 _STEPS_OF_A_DIAGNOSIS = 500
 
 
@@ -73,7 +75,7 @@ class GuidedSearch:
         """Return the number of steps for the search, which grows with the size of the code."""
         trial = self._trial
         size = min(max(len(trial.probes), 20), 80)
-        steps = trial.if_fast(size * trial.effort(80, 2500, 40_000))
+        steps = trial.if_fast(size * trial.effort(80, 2200, 40_000))
         if isinstance(trial.unstarted, Adapter):
             return steps
         return steps // (6 if trial.subject.is_durable else 2)  # their steps take longer
@@ -87,7 +89,8 @@ class GuidedSearch:
             plan = (
                 self._plan(run, is_long) if spent > min(budget / 5, 5000) else self._in_order(run)
             )
-            run.follow(plan, restarts=self._trial.subject.is_durable and self._rng.random() < 0.5)
+            restarts = self._trial.subject.is_durable and self._rng.random() < 0.5
+            run.follow(plan, restarts=restarts, elsewhere=self._rng.random() < 0.15)
             spent, spent_on_long = spent + run.cost, spent_on_long + run.cost * is_long
             new_at = self._learn(run.done)
             is_sampled = not is_long and spent - sampled > _STEPS_BETWEEN_SAMPLES
@@ -127,7 +130,7 @@ class GuidedSearch:
         times: Counter[Hashable] = Counter()
         sources = {value.kind for one in done for value in one.step.message.references}
         counts_matter = self._trial.profile != "quick"
-        for at, (step, is_accepted, counts) in enumerate(done):
+        for at, (step, is_accepted, counts, answer) in enumerate(done):
             rough = [(probe, _rough(count)) for probe, count in counts.items()]
             path, is_command = (is_accepted, *rough), is_accepted and not step.is_query
             times[path] += is_command
@@ -139,9 +142,15 @@ class GuidedSearch:
                 reached = {(probe, count if counts_matter else 1) for probe, count in rough}
                 new_at = at if reached - self._tested else new_at
                 self._tested |= reached
-            # The same path may leave another state after another command, or after many of its own.
-            contexts = [(path, "times", _rough(times[path])), (path, "after", previous)]
-            for key in contexts[: 1 + is_command]:
+            # The same path may leave another state after another command, after many of its own,
+            # or with a larger amount. A longer answer shows more of the state.
+            keys: list[Hashable] = [(path, "times", _rough(times[path]))]
+            if is_command:
+                keys += [(path, "after", previous), (path, "amount", _magnitude(step))]
+            if is_accepted:
+                keys.append((path, "answer", _rough(len(_WORD.findall(answer, 0, 500)) // 2)))
+                new_at = at if counts_matter and keys[-1] not in self._histories else new_at
+            for key in keys:
                 if key not in self._histories:
                     for probe in counts or [-1]:
                         self._keys_with[probe].append(key)
@@ -191,8 +200,10 @@ class GuidedSearch:
             return self._in_order(run)
         if is_long:
             return self._long(probe, run)
-        if probe is not None and rng.random() < 0.6:
+        if probe is not None and rng.random() < 0.4:
             return self._last_varied(probe, run)
+        if rng.random() < 0.3:
+            return self._last_postponed(self._parent(probe), run)
         return self._edited(self._parent(probe), run)
 
     def _parent(self, probe: int | None = None) -> list[Step]:
@@ -221,6 +232,28 @@ class GuidedSearch:
             if tries >= 5 and not any(probe in one.counts for one in run.done[-5:]):
                 return
 
+    def _last_postponed(self, steps: list[Step], run: Run) -> Plan:
+        """Yield a kept history with other steps before its last one, which keeps its item."""
+        rng, editor = self._rng, self._editor
+        *earlier, last = steps
+        yield from earlier
+        last = run.pinned(last)
+        if earlier and rng.random() < 0.35:
+            # A rejection must change nothing only after an accepted command of the same time, so
+            # the wait moves to these steps.
+            again = editor.renamed(self._span(earlier[: rng.randint(1, len(earlier))]), run)
+            if rng.random() < 0.5:
+                again[-1] = rng.choice((editor.varied, editor.related))(again[-1], run)
+            yield from (attrs.evolve(again[0], wait_ms=last.wait_ms), *again[1:])
+            last = attrs.evolve(last, wait_ms=0)
+        elif earlier and rng.random() < 0.6:
+            span = self._span(earlier[: rng.choice((len(earlier), rng.randint(1, len(earlier))))])
+            yield from editor.repeated(span, editor.count(10), run)
+        else:
+            yield from self._more(rng.choice((1, 2, 6)), -1, run)
+        yield from [None] * (rng.random() < 0.5)
+        yield from (last, last, editor.varied(last, run), editor.related(last, run))
+
     def _edited(self, steps: list[Step], run: Run) -> Plan:
         """Yield a kept history with a few edits, and then random steps."""
         rng = self._rng
@@ -229,11 +262,6 @@ class GuidedSearch:
             steps = (self._editor.renamed(other, run) if rng.random() < 0.5 else other) + steps
         if len(steps) < _SHORT and rng.random() < 0.15:
             steps = self._editor.scaled(steps, run)
-        if steps[-1].wait_ms and rng.random() < 0.4:
-            # A rejection must change nothing only if another command came first at that time.
-            first = attrs.evolve(self._editor.renamed(steps[:1], run)[0], wait_ms=steps[-1].wait_ms)
-            *earlier, final = steps
-            steps = [*earlier, first, self._editor.beyond(final, first)]
         last = len(steps) - 1
         edits = {rng.choice((last, rng.randint(0, last))) for _ in range(rng.choice((0, 1, 1, 2)))}
         more = rng.choice((10, 30)) + min(len(steps) // 4, 200)
@@ -255,13 +283,14 @@ class GuidedSearch:
         elif choice < 0.5:
             yield from (step, *editor.renamed(span, run))
         elif choice < 0.65:
+            step = run.pinned(step)
             yield from filter(None, self._more(rng.choice((1, 3)), -1, run))
             yield step
         elif choice < 0.95:
             yield step
             if rng.random() < 0.2:
                 span = [editor.delayed(span[0], run), *span[1:]]
-            yield from editor.repeated(span, editor.names_in(span), editor.count(_SHORT), run)
+            yield from editor.repeated(span, editor.count(_SHORT), run)
 
     def _span(self, steps: Sequence[Step]) -> Sequence[Step]:
         """Choose steps to repeat: the last few, or the last one and those that it needs."""
@@ -303,20 +332,27 @@ class GuidedSearch:
             self._editor = self._editors[None]
             yield from self._long(None, run)
             return
-        sizes = sizes or [2 * _SHORT]
+        if probe is None:  # a limit may also be a product of constants, or lie in a library
+            sizes.append(min(1100, most))
         for _ in range(20):
             steps = self._parent(probe)[: 2 * _SHORT]
             span = self._span(steps)
-            names = editor.names_in(span)
             (size,) = rng.choices(sizes, [one**-0.5 for one in sizes])
-            key = size, *sorted({one.kind for one in span}), min(len(names), 2)
+            key = size, *sorted({one.kind for one in span}), rng.randrange(3)
+            # The same repetition is tried a few times, since other values may be numbered.
             if key not in self._long_runs and not span[-1].is_query:
                 break
         yield from steps
-        yield from editor.repeated(span, names, size + rng.choice((-1, 0, 1, 1, 2)), run)
+        yield from editor.repeated(span, size + rng.choice((-1, 0, 1, 1, 2)), run)
         if len(run.accepted) >= size:
             self._long_runs.add(key)
         yield from self._more(30, rng.choice((0, 0, 15)), run)
+
+
+def _magnitude(step: Step) -> int:
+    """Return about the number of digits of the largest number in a step, up to 10."""
+    numbers = (value for _, value in step.message.fields[:12] if type(value) is int)
+    return min(max(numbers, default=0).bit_length() // 3, 10)
 
 
 def _rough(count: int) -> int:
