@@ -185,6 +185,13 @@ class ReadsTheClockAtTheEnd(Parcels):
         super().collect(token)
 
 
+class ListsASetForAToken(Parcels):
+    expected = "DET-1", r"another hash seed.*query\(b'track \w+'\)"
+
+    def track(self, token):
+        return " ".join({f"{token}-{number}" for number in range(20)}).encode()
+
+
 class NeverAnswers(Parcels):
     def answer(self, token):
         return None

@@ -11,12 +11,15 @@ from support.effort import EFFORT
 from support.variants import with_repeats
 
 from dengine_sm.conformance._first_pass.search import FirstPass
+from dengine_sm.conformance._guided.messages import readings
+from dengine_sm.conformance._guided.runs import Run, Step
 from dengine_sm.conformance._guided.search import GuidedSearch
+from dengine_sm.conformance._harness.calendar import shown_time
 from dengine_sm.conformance._harness.findings import failure_text
 from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
 from dengine_sm.conformance._harness.trial import Trial
 
-REPEATS = ["InBareTokens", "InJsonWithNumbers"]
+REPEATS = ["InBareTokens", "InJsonWithNumbers", "ReadsTheClockAtTheEnd", "FailsForALength"]
 
 
 @pytest.fixture
@@ -73,6 +76,15 @@ def test_the_seed_alone_determines_the_search_and_a_correct_machine_is_never_sus
         return [run.history() for run in runs]
 
     assert histories(1) == histories(1) != histories(2)
+
+
+def test_repeated_waits_lead_to_no_date_that_a_correct_machine_cannot_handle(trial_of):
+    step = Step(0, readings(b"book ann")[0], wait_ms=10**13)
+
+    with trial_of("Parcels") as trial:
+        (run := Run(trial)).follow(iter([step] * 50))
+
+    assert (len(run.accepted), shown_time(run.time_ms)[:4]) == (50, "2073")
 
 
 def test_shrinking_goes_on_until_no_step_can_be_removed():

@@ -233,6 +233,5 @@ def _scalars(value: object, depth: int = 0) -> Iterator[int | float | str]:
         yield from _scalars(value.pattern)
     elif isinstance(value, dict | set | frozenset | list | tuple) and not depth:
         items = [*value, *(value.values() if isinstance(value, dict) else ())]
-        # They are sorted because a set has another order in each process.
-        for item in sorted(items, key=repr) if len(items) <= _MOST_ITEMS else ():
-            yield from _scalars(item, 1)
+        found = [one for item in items if len(items) <= _MOST_ITEMS for one in _scalars(item, 1)]
+        yield from sorted(found, key=repr)  # a set has another order in each process

@@ -296,7 +296,7 @@ class Editor:
             )
         elif not old or choice < 0.35:
             new.append(extra)
-        elif len(message.places) < _MOST_ITEMS // 10:
+        elif len(message.places) < _MOST_ITEMS // 10 and len(repr(old)) < _MOST_ITEMS:
             count = self.count(_MOST_ITEMS if rng.random() < 0.2 else 20) if choice < 0.85 else 2
             new = _lengthened(old, count, is_words=path == (0,), is_same=rng.random() < 0.3)
         return message.holding(path, new)

@@ -27,7 +27,11 @@ _MOST_QUERIES = 8
 _MOST_WATCHED = 150
 """After this many entries, the state is no longer read around each command, which takes long."""
 _STATEMENTS_IN_A_STEP = 200
-_BYTES_IN_A_STEP = 4000
+_BYTES_IN_A_STEP = 1000
+_ENTRIES_IN_A_STEP = 4000
+"""A step counts once more for this many entries before it, since a large state is slower."""
+_LAST_TIME_MS = FIRST_TIME_MS + 50 * 365 * 86_400_000
+"""Time stands still from here on. A correct machine need not handle dates in a far future."""
 _STEPS_OF_A_START = 20
 _STEPS_OF_A_PROCESS = 60
 
@@ -70,6 +74,7 @@ class Run:
 
     def __init__(self, trial: Trial, *, is_watchful: bool = False, reloads: bool = True) -> None:
         self._trial, self._is_watchful, self._has_replica = trial, is_watchful, reloads
+        self._most_cost = trial.effort(3000, 80_000, 2_500_000)
         self.steps: list[Step | None] = []
         """The steps that have begun, including one that has raised."""
         self.done: list[Done] = []
@@ -171,14 +176,14 @@ class Run:
             if step is None:
                 return True
             self._do(driver, step)
-            if self.is_suspicious:
+            if self.is_suspicious or self.cost > self._most_cost:
                 break
         return False
 
     def _do(self, driver: Driver, step: Step) -> None:
         take, form = self._trial.probes.take, step.message.form
         data = step.message.encoded(lambda one: converted(self.value_of(one), one.example, form))
-        self.time_ms += step.wait_ms
+        self.time_ms = min(self.time_ms + step.wait_ms, _LAST_TIME_MS)
         # At a new time, even a rejected command may let something expire.
         is_still = self._accepted_at_ms == self.time_ms and not driver.has_deadlines
         is_watched = self._is_watchful and is_still and len(self._log) < _MOST_WATCHED
@@ -187,7 +192,9 @@ class Run:
         is_accepted, answer = (self._ask if step.is_query else self._apply)(driver, data)
         self.done.append(Done(step, is_accepted, counts := take(), answer or b""))
         self.cost += 1 + sum(counts.values()) / _STATEMENTS_IN_A_STEP
-        self.cost += (len(data) + len(answer or b"")) / _BYTES_IN_A_STEP
+        self.cost += (len(data) + len(answer or b"")) / _BYTES_IN_A_STEP + len(
+            self._log
+        ) / _ENTRIES_IN_A_STEP
         if is_accepted and answer:
             self.answers[step.kind].append(answer)
         if is_accepted and data and not step.is_query:

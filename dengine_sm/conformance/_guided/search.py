@@ -20,6 +20,7 @@ from dengine_sm.conformance._harness.trial import Trial
 
 _WORD = re.compile(rb"\w+")
 _MOST_EXAMPLES = 60
+_MOST_EXAMPLE_BYTES = 10_000
 _SHORT = 40
 """The most repetitions in an ordinary run. Larger counts have their own share of the steps."""
 _SHARE_OF_LONG = 0.35
@@ -40,6 +41,7 @@ class GuidedSearch:
         self._attempts: Counter[int] = Counter()
         """How many runs have tried to get beyond each probe."""
         commands = trial.given_examples or [one for kind in trial.kinds for one in kind[:4]]
+        commands = [one for one in commands if len(one) <= _MOST_EXAMPLE_BYTES]
         examples = [(one, False) for one in [*dict.fromkeys(commands)][:_MOST_EXAMPLES]]
         examples += [(one, True) for one in trial.workload.queries[:_MOST_EXAMPLES]]
         self._examples = examples
@@ -83,7 +85,7 @@ class GuidedSearch:
     def runs(self) -> Iterator[tuple[Run, History | None]]:
         """Yield each run, with its history if that is suspicious or new, and needs all tests."""
         budget, spent, spent_on_long, sampled = self._budget(), 0.0, 0.0, 0.0
-        while spent < budget:
+        while self._steps and spent < budget:
             run = Run(self._trial, is_watchful=self._rng.random() < 0.3)
             is_long = spent > budget / 5 and spent_on_long < _SHARE_OF_LONG * spent
             plan = (
@@ -159,7 +161,9 @@ class GuidedSearch:
             if is_command or (is_accepted and step.kind in sources):  # others change nothing
                 kept.append(last)
                 wait_ms, previous = 0, hash((*counts,))
-        self._accepted.update(one.step.kind for one in done if one.is_accepted)
+        accepted = [one.step for one in done if one.is_accepted]
+        self._accepted.update(one.kind for one in accepted)
+        self.linked.update(self._examples[one.kind] for one in accepted if one.message.references)
         self._visits.update({probe for one in done for probe in one.counts})
         return new_at
 
@@ -168,18 +172,20 @@ class GuidedSearch:
 
         Some are left out, because an example such as `cancel` may use up what a later one needs.
         """
-        rng = self._rng
-        for kind, steps in [*enumerate(self._steps)] * 2:
+        rng, order = self._rng, list[list[Step]]()
+        for steps, count in zip(self._steps, self._readings, strict=True):
+            # A query may need an item that a later command deletes.
+            order.insert(
+                rng.randint(1, len(order) or 1) if steps[0].is_query else len(order), steps[:count]
+            )
+        for steps in order * 2:
             if self._histories and rng.random() < 0.25:
                 continue
             yield steps[0]
             for _ in range(20):
                 if run.done[-1].is_accepted:
                     break
-                step = rng.choice((steps[0], rng.choice(steps[: self._readings[kind]])))
-                yield self._editor.related(step, run)
-                if run.done[-1].is_accepted and run.done[-1].step.message.references:
-                    self.linked.add(self._examples[kind])
+                yield self._editor.related(rng.choice((steps[0], rng.choice(steps))), run)
         yield from self._more(10, 0, run)
 
     def _plan(self, run: Run, is_long: bool) -> Plan:

@@ -110,7 +110,9 @@ class Trial(BaseTrial):
     @functools.cached_property
     def probes(self) -> Probes:
         """The probes in the author's code. The checks of one test class share them."""
-        return Probes(classes_of(self.unstarted))
+        with suppress(RecursionError):  # the syntax tree is too deep, as with hundreds of `elif`
+            return Probes(classes_of(self.unstarted))
+        return Probes(())
 
     @functools.cached_property
     def has_engine(self) -> bool:
