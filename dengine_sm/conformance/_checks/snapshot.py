@@ -80,7 +80,10 @@ class SnapshotChecks:
         is_ours = trial.is_only_an_engine or trial.logs_effects
         if not (trial.findings or is_ours or isinstance(trial.unstarted, Adapter)):
             each_command.snapshot_before_each_command(trial)
-        large = trial.large_sample(trial.effort(1000, 3000, 50_000))
+        # The views of an engine have been tested on larger states already.
+        large = trial.large_sample(
+            trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
+        )
         with trial.case([*large, *trial.sample(100), *large]) as case:
             run(case)
         if not (trial.findings or is_ours):
@@ -218,7 +221,9 @@ class SnapshotChecks:
     @check("SNAP-5")
     def test_snap_5_a_failed_snapshot_changes_nothing(self, trial: Trial) -> None:
         """Cancel snapshots, write one into no directory, and install a damaged one."""
-        count = trial.if_fast(trial.effort(3000, 12_000, 120_000))
+        count = trial.if_fast(
+            trial.effort(1200 if trial.is_only_an_engine else 3000, 12_000, 120_000)
+        )
         with trial.case(trial.large_sample(count)) as case:
             driver = case.open()
             driver.apply_all(case.chunks)

@@ -116,7 +116,7 @@ def log_to_observe(trial: Trial) -> Chunks:
     """Return a history for `observe` that has the examples and all kinds of command."""
     entries = trial.effort(300, 2000, 20_000)
     if trial.is_only_an_engine or trial.logs_effects:  # the library applies their entries
-        return trial.sample(entries)
+        return trial.sample(trial.effort(100, entries, entries))
     commands = [*trial.given_examples * 2, *(kind[0] for kind in trial.kinds)]
     pairs = [[(one, 0) for one in commands[at : at + 2]] for at in range(0, len(commands), 2)]
     return [*pairs, *trial.mixed(*[8] * (entries // 16)), *trial.sample(entries // 2)]

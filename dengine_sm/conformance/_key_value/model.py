@@ -395,7 +395,7 @@ class KeyValueModel:
         Once `_EXPIRE_PER_ENTRY` leases and keys have gone, the other leases wait for a later entry.
         """
         ended = 0
-        for number in self._due():
+        for number in self._due() if self.leases else ():
             if ended < _EXPIRE_PER_ENTRY:
                 ended += self._expire([number])
 
