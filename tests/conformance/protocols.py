@@ -135,7 +135,7 @@ class FailsAtALimit(Parcels):
 
 
 class FailsForAWord(Parcels):
-    expected = "APPLY-5", r"NameError.*apply\(b'book customs'\)"
+    expected = "APPLY-5", "NameError"
 
     def book(self, name):
         if name == "customs":

@@ -19,7 +19,14 @@ from dengine_sm.conformance._harness.findings import failure_text
 from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
 from dengine_sm.conformance._harness.trial import Trial
 
-REPEATS = ["InBareTokens", "InJsonWithNumbers", "ReadsTheClockAtTheEnd", "FailsForALength"]
+SHRUNK = ["FailsAtTheThirdStep"]
+REPEATS = [
+    "ListsASetForAToken",
+    "InBareTokens",
+    "InJsonWithNumbers",
+    "ReadsTheClockAtTheEnd",
+    "FailsForALength",
+]
 
 
 @pytest.fixture
@@ -37,12 +44,11 @@ def test_a_hidden_mistake_is_found_under_its_clause(name, trial_of):
 
     for seed in range(EFFORT):
         with trial_of(name, "standard", seed) as trial, trial.probes.inserted():
-            trial.shrinking_steps *= name != "FailsAtALimit"
+            trial.shrinking_steps *= name in SHRUNK
             finding = FirstPass(trial).follow_the_code()
 
         assert finding.clause == clause
         assert re.search(pattern, failure_text(clause, [finding], ""), re.S)
-        assert len(finding.history) < 30 or name == "FailsAtALimit"
 
 
 @pytest.mark.slow

@@ -56,7 +56,8 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
     finding, rejected = replay(trial, steps, reads)
     # A rejected command can be the cause only if the replicas were reloaded after it, and so have
     # lost what it left in memory.
-    renewed = max((at for at, step in enumerate(steps) if step is None), default=0)
+    replayed = finding.steps if finding else ()
+    renewed = max((at for at, step in enumerate(replayed) if step is None), default=0)
     for at, entry in [*rejected.items()][-_MOST_BLAMED:]:
         without = [*steps[:at], attrs.evolve(entry, data=b""), *steps[at + 1 :]]
         if finding and at < renewed and replay(trial, without, reads)[0] is None:
@@ -73,9 +74,9 @@ def replay(
 ) -> tuple[Finding | None, dict[int, Entry]]:
     """Apply steps to new `Replicas`, one entry at a time, and reload them at each None.
 
-    Return the first finding or None, and the rejected entries by their positions in `steps`.
+    Return the first finding, with the steps up to it, or None; and the rejected entries by their positions in `steps`.
     """
-    rejected, index = {}, 0
+    rejected, index, at = {}, 0, 0
     with Case(trial) as case:
         replicas = Replicas(case, reads)
         for at, step in enumerate(steps):
@@ -95,5 +96,5 @@ def replay(
             replicas.compare()
     for finding in case.findings:
         clause = "CRASH-2" if RESTARTED in finding.what else ""
-        return attrs.evolve(finding, clause=clause, steps=steps), rejected
+        return attrs.evolve(finding, clause=clause, steps=steps[: at + 1]), rejected
     return None, rejected
