@@ -12,6 +12,14 @@ UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOLCK, errn
 """The errors with which a file system refuses a call that it does not implement."""
 
 
+def missing_feature_in(message: str) -> str:
+    """Return advice if a library's message may mean that the file system lacks a feature."""
+    numbers = errno.ENOLCK, errno.ENODEV, errno.ENOTSUP, errno.ENOSYS, errno.EPERM
+    if any(os.strerror(number) in message for number in numbers):
+        return " (this backend may need a file system with file locks, mmap or hard links)"
+    return ""
+
+
 def note_need(error: OSError, feature: str, *, may_be_denied: bool = False) -> None:
     """Add to an error that the file system needs a feature, if it may be about the lack of that.
 

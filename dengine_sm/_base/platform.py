@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 
-from dengine_sm._base.os_errors import needing
+from dengine_sm._base.os_errors import needing, note_need
 
 if sys.platform == "win32":
     _refusal = SystemExit if Path(sys.argv[0]).stem == "dengine-sm" else ImportError
@@ -52,7 +52,11 @@ def sync(fd: int) -> None:
 
 def sync_data(fd: int) -> None:
     """Make a file's content and size durable."""
-    (sync if _IS_MACOS else getattr(os, "fdatasync", sync))(fd)
+    try:
+        (sync if _IS_MACOS else getattr(os, "fdatasync", sync))(fd)
+    except OSError as exc:  # not `needing`, which would slow down each command
+        note_need(exc, "fdatasync")
+        raise
 
 
 def syncs_each_write(fd: int) -> bool:

@@ -20,7 +20,10 @@ _NUMBERS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _TEXTS = (
     *map(os.strerror, _NUMBERS),
     *("can't start new thread", "out of memory", "MemoryError", "bad_alloc"),
+    *("PyObject pointer is null", "(*writer).obj.is_null()"),  # the panics of cbor2
 )
+_ABOUT_DATA = (DEngineError, ValueError, LookupError, TypeError, AssertionError)
+"""The errors whose messages are not searched, because they may quote the user's data."""
 _SPARE_DESCRIPTORS = 16
 """With fewer free descriptors, any failure of a library may be due to the shortage. The number is
 more than 0, because a library that fails closes the files that it has opened so far.
@@ -34,9 +37,8 @@ def _reported(error: BaseException | None) -> BaseException | None:
         seen.add(id(error))
         if isinstance(error, MemoryError) or getattr(error, "errno", None) in _NUMBERS:
             return error
-        # Libraries often have only the system's message. This package's own messages are not
-        # searched, because they quote the user's keys.
-        if not isinstance(error, DEngineError) and any(one in str(error) for one in _TEXTS):
+        # Libraries often have only the system's message.
+        if not isinstance(error, _ABOUT_DATA) and any(one in str(error) for one in _TEXTS):
             return error
         error = error.__cause__ or error.__context__
     return None

@@ -17,6 +17,7 @@ from typing import Any
 from dengine_sm._base.frames import current_frames
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_thread import run_in_new_loop
+from dengine_sm._base.os_errors import missing_feature_in
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.signatures import attribute
@@ -36,7 +37,7 @@ from dengine_sm.contract import (
     Survives,
     destroy_method,
 )
-from dengine_sm.errors import NotRunningError
+from dengine_sm.errors import NotRunningError, StorageError
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
 from dengine_sm.storage._scenarios import scenarios, short_history
@@ -118,8 +119,10 @@ def check_machine(
                 # A failed scenario names the engine's mistake, whereas the machine's finding would
                 # speak of its internal rows.
                 findings = causes.check() or findings
-    for finding in findings:  # a shortage is no fault of the plugin
+    for finding in findings:  # what the host lacks is no fault of the plugin
         raise_if_shortage(RuntimeError(finding), _CHECK.format(name))
+        if advice := missing_feature_in(finding):
+            raise StorageError(f"{_CHECK.format(name)} in TMPDIR: {finding}{advice}")
     refuse("state machine", name, findings)
     return run.shares_state, run.empty_len
 

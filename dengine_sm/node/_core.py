@@ -357,7 +357,7 @@ class NodeCore:
                 self._remedy = Remedy(failed, error, self.config, self.manager, is_copy)
                 self._remedy.report(may_wait=self._stopping is None)
             else:
-                logger.error("node %s stops: %s", self.config.node.name, error)
+                logger.error("node %s stops: %s", self.config.node.name, str(error) or repr(error))
             self.failure = error
             # A built-in machine diverges only on a faulty disk, which a restart may well repair.
             if isinstance(error, StateDivergenceError) and self.manager.is_custom:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import gc
 import logging
 import os
@@ -22,6 +21,7 @@ from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as `z
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.library_errors import LibraryError, is_error, raise_catchable
+from dengine_sm._base.os_errors import missing_feature_in
 from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
@@ -463,10 +463,6 @@ def directory_bytes(directory: Path) -> int:
     return size
 
 
-_UNSUPPORTED = (errno.ENOLCK, errno.ENODEV, errno.ENOTSUP, errno.ENOSYS, errno.EPERM)
-"""The errors of a file system that lacks a feature. A library has only their messages."""
-
-
 @contextmanager
 def engine_errors(directory: Path, action: str) -> Iterator[None]:
     """Translate an engine's exceptions in the block into this package's errors.
@@ -484,10 +480,8 @@ def engine_errors(directory: Path, action: str) -> Iterator[None]:
             raise_if_shortage(exc, directory)
         if isinstance(exc, DEngineError):
             raise
-        is_unsupported = any(os.strerror(number) in str(exc) for number in _UNSUPPORTED)
-        error = StorageError if refused or is_unsupported else CorruptionError
+        advice = missing_feature_in(str(exc))
+        error = StorageError if refused or advice else CorruptionError
         kind = "" if isinstance(exc, LibraryError) else f"{type(exc).__name__}: "
-        text = f"{directory}: cannot {action}: {kind}{exc}"
-        if is_unsupported:
-            text += " (this backend may need a file system with file locks, mmap or hard links)"
+        text = f"{directory}: cannot {action}: {kind}{exc}{advice}"
         raise error(text, path=directory) from exc

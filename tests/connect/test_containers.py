@@ -140,6 +140,15 @@ def test_an_interrupted_change_of_user_keeps_the_files_of_the_workers(data):
     assert not (data / ".connect-earlier").exists()
 
 
+def test_a_change_of_user_follows_no_link(data, tmp_path):
+    (other := tmp_path / "other").mkdir()
+    (other / "note").touch()
+    (data / ".connect-earlier").symlink_to(other)
+
+    with connect(Journal, data).serve():
+        assert (other / "note").exists()
+
+
 @pytest.mark.parametrize(
     ("owner", "call", "number", "feature"),
     [

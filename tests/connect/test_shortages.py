@@ -94,6 +94,22 @@ def test_a_damaged_key_that_quotes_a_shortage_is_damage():
     assert not is_shortage(CorruptionError(f"the row b'{NO_FILES}' is damaged"))
 
 
+def test_an_error_about_the_users_data_reports_no_shortage():
+    assert not is_shortage(ValueError("unknown state of a job: 'out of memory'"))
+
+
+def test_sqlite_takes_a_header_that_forbids_writes_for_damage(tmp_path):
+    with closing(engine := SQLiteEngine(tmp_path)):
+        engine.open()
+    times = (file := tmp_path / "state.sqlite").stat()
+    with file.open("r+b") as header:
+        os.pwrite(header.fileno(), b"\3", 18)
+    os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+
+    with pytest.raises(CorruptionError, match="readonly"), engine_errors(tmp_path, "open"):
+        SQLiteEngine(tmp_path).open()
+
+
 def test_a_state_that_does_not_open_for_a_shortage_is_kept(tmp_path, monkeypatch):
     append(tmp_path, backend="sqlite")
     before, real = kept_in(tmp_path), SQLiteEngine.open

@@ -34,6 +34,7 @@ from dengine_sm._base.call_errors import lasting_like
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.service_decimals import SERVICE_CONTEXT
+from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.signatures import attribute
 from dengine_sm._connect.election.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.election.inferred_service import warn_of_replacing
@@ -278,7 +279,8 @@ class ElectionLoop:
             # is only a warning.
             is_replaced = is_refused and worker.directory.config.backup.auto_restore
             level = logging.WARNING if is_replaced else logging.ERROR
-            logger.log(level, "%s: cannot host the node: %s", worker.directory.path, error)
+            cause = str(error) or repr(error)
+            logger.log(level, "%s: cannot host the node: %s", worker.directory.path, cause)
         worker.end_preparation()
         worker.report(Failed(error))
         worker.expects_primary_until_ms = -math.inf
@@ -491,6 +493,8 @@ class ElectionLoop:
             # worker instead of failing here.
             worker.node = None
             worker.obstacle = "the node has stopped, and no process has taken over"
+            if is_shortage(failure := core_of(node).failure):
+                worker.obstacle += f": {str(failure) or 'out of memory'}"
             await cancel_all(ends)  # the node logs its failure
         # `leave` is cleared only now, because a second worker may have challenged this process
         # while the node stopped. That challenge must not stop the next node.

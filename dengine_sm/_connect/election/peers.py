@@ -37,7 +37,9 @@ class Peers:
             connection = _unix.connect(str(socket))
         except (FileNotFoundError, NotADirectoryError, ConnectionError, BlockingIOError):
             return None
-        except OSError:
+        except OSError as exc:
+            if isinstance(exc, PermissionError):
+                exc.strerror = f"{exc.strerror} (all workers have to run as one user)"
             with storage_errors(socket, "connect"):
                 raise
         reader, writer = await asyncio.open_connection(sock=connection, limit=MOST_BYTES)

@@ -38,7 +38,9 @@ def take_from_earlier_user(directory: Path) -> None:
 
 
 def _move_files(earlier: Path, directory: Path) -> None:
-    if earlier.is_dir():
+    if earlier.is_symlink():  # the files that it leads to are not the service's
+        earlier.unlink()
+    elif earlier.is_dir():
         directory.mkdir(mode=0o700, exist_ok=True)
         for path in earlier.iterdir():
             with suppress(FileNotFoundError):

@@ -372,11 +372,8 @@ def _disk_errors(database: Path | None) -> Iterator[None]:
         if exc.sqlite_errorcode == sqlite3.SQLITE_IOERR_SHMMAP:
             text = f"{exc}: out of memory, or the file system lacks mmap, which SQLite needs"
             raise OSError(errno.ENOMEM, text) from exc
-        # SQLite does not say why it cannot open a file, and may then open it only for reading.
-        is_unopened = exc.sqlite_errorcode & 0xFF in (
-            sqlite3.SQLITE_CANTOPEN,
-            sqlite3.SQLITE_READONLY,
-        )
+        # SQLite does not say why it cannot open a file.
+        is_unopened = exc.sqlite_errorcode & 0xFF == sqlite3.SQLITE_CANTOPEN
         if is_unopened and database and _may_open(database):
             raise OSError(errno.EMFILE, f"{exc}; probably: {os.strerror(errno.EMFILE)}") from exc
         if code := refusals.get(exc.sqlite_errorcode & 0xFF):
