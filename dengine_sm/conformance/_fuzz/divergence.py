@@ -74,7 +74,8 @@ def replay(
 ) -> tuple[Finding | None, dict[int, Entry]]:
     """Apply steps to new `Replicas`, one entry at a time, and reload them at each None.
 
-    Return the first finding, with the steps up to it, or None; and the rejected entries by their positions in `steps`.
+    Return the first finding, with the steps up to it, or None; and the rejected entries by
+    their positions in `steps`.
     """
     rejected, index, at = {}, 0, 0
     with Case(trial) as case:

@@ -352,7 +352,9 @@ class GuidedSearch:
         yield from editor.repeated(span, size + rng.choice((-1, 0, 1, 1, 2)), run)
         if len(run.accepted) >= size:
             self._long_runs.add(key)
-        yield from self._more(30, rng.choice((0, 0, 15)), run)
+        yield None
+        yield from editor.repeated(span, rng.choice((0, 3)), run)
+        yield from self._more(30, rng.randrange(-30, 30), run)
 
 
 def _magnitude(step: Step) -> int:
