@@ -10,7 +10,7 @@ from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.findings import Finding, Steps
 from dengine_sm.conformance._harness.replicas import RESTARTED, Replicas
-from dengine_sm.conformance._harness.shrinking import shortened as shortened
+from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
