@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
@@ -186,7 +187,10 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
         if not message:
             os._exit(0)  # The kit has closed the socket, and the server has nothing to clean up.
         control.send(b"a")
-        if os.fork() == 0:
+        # Python warns of a fork in a process that has threads, as many plugins' libraries do.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            child = os.fork()
+        if not child:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             control.close()
             _work(subject, Connection(fds[0]))
