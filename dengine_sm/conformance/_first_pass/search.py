@@ -28,6 +28,7 @@ from dengine_sm.conformance._harness.replicas import lost_attributes
 from dengine_sm.conformance._harness.subject import query_reads
 from dengine_sm.conformance._harness.tally import Tally
 from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._scale.each_command import snapshot_before_last_command
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError
 
@@ -99,7 +100,11 @@ class FirstPass:
                     self._warn_of_query(query, error)
         for example, is_query in search.linked:
             (self.tally.queries if is_query else self.tally.commands)[example] = None
-        return None
+        # The library saves a class with four methods between two chunks.
+        if "SNAP-1" not in self._clauses or isinstance(self._trial.unstarted, Adapter):
+            return None
+        found = snapshot_before_last_command(self._trial, search.rare_commands())
+        return found and attrs.evolve(found, clause="SNAP-1")
 
     def _test(
         self, history: History, shrink: Callable[[Callable[..., bool]], History] | None = None

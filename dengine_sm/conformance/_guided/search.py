@@ -6,6 +6,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 from random import Random
 
 import attrs
@@ -26,6 +27,9 @@ _SHORT = 40
 _SHARE_OF_LONG = 0.35
 _STEPS_BETWEEN_SAMPLES = 10_000
 _STEPS_OF_A_DIAGNOSIS = 500
+
+_Key = tuple[tuple[Hashable, ...], str, int]
+"""A path, which begins with whether its step was accepted, and the name and value of a context."""
 
 
 class GuidedSearch:
@@ -61,9 +65,9 @@ class GuidedSearch:
         self._editor = self._editors[None]
         """The editor of the present run."""
         self._readings = [*map(len, self._steps)]
-        self._histories: dict[Hashable, tuple[list[Step], int, Step]] = {}
+        self._histories: dict[_Key, tuple[list[Step], int, Step]] = {}
         """For each path in each context, the shortest history: `steps[:count]`, and a last step."""
-        self._keys_with: dict[int, list[Hashable]] = defaultdict(list)
+        self._keys_with: dict[int, list[_Key]] = defaultdict(list)
         """For each probe, the keys of `_histories` whose paths include it."""
         self._visits: Counter[int] = Counter()
         self._paths: set[Hashable] = set()
@@ -125,6 +129,25 @@ class GuidedSearch:
                 steps = still if attempt(still) else steps
         return best
 
+    def rare_commands(self) -> Iterator[list[tuple[bytes, int]]]:
+        """Yield the kept histories that end with an accepted command, each command with its wait.
+
+        The shortest history of each path comes first, and then the path's other contexts.
+        """
+        trial, ranked = self._trial, []
+        ranks: Counter[Hashable] = Counter()
+        by_length = sorted(self._histories.items(), key=lambda one: one[1][1])
+        for (path, *_), (steps, length, last) in by_length:
+            if path[0] and not last.is_query and length <= trial.effort(_SHORT, 300, 3000):
+                ranks[path] += 1
+                ranked.append((ranks[path], [*steps[:length], last]))
+        ranked.sort(key=lambda one: one[0])
+        for _, steps in ranked[: trial.if_fast(trial.effort(15, 200, 2000))]:
+            (run := Run(trial, reloads=False)).follow(iter(steps))
+            log = [*filter(None, run.history().steps)][len(trial.with_settings([])) :]
+            times = pairwise([1, *(entry.elapsed_ms for entry in log)])
+            yield [(one.data, now - then) for one, (then, now) in zip(log, times, strict=True)]
+
     def _learn(self, done: Sequence[Done]) -> int | None:
         """Keep what is new in a run. Return the position of its last step with untested code."""
         kept: list[Step] = []
@@ -146,7 +169,7 @@ class GuidedSearch:
                 self._tested |= reached
             # The same path may leave another state after another command, after many of its own,
             # or with a larger amount. A longer answer shows more of the state.
-            keys: list[Hashable] = [(path, "times", _rough(times[path]))]
+            keys: list[_Key] = [(path, "times", _rough(times[path]))]
             if is_command:
                 keys += [(path, "after", previous), (path, "amount", _magnitude(step))]
             if is_accepted:

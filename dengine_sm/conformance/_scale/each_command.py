@@ -8,7 +8,7 @@ in a state where it has an effect, and before any other command has made the cop
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 
 import attrs
@@ -47,11 +47,15 @@ class _Step:
 def snapshot_before_each_command(trial: Trial) -> None:
     """Check snapshots that are each overtaken by one command, or by a few."""
     search = _Search(trial)
-    for steps in search.histories():
-        if finding := search.run(steps):
-            trial.keep([search.shortest(steps, finding)])
-        if finding or search.stalls >= _MOST_STALLS:
-            return
+    trial.keep(filter(None, [search.first_finding(search.histories())]))
+
+
+def snapshot_before_last_command(trial: Trial, histories: Iterable[_Timed]) -> Finding | None:
+    """Let the last command of each history overtake a snapshot, and return the first finding."""
+    return _Search(trial).first_finding(
+        [_Step([one], at == len(commands)) for at, one in enumerate(commands, 1)]
+        for commands in histories
+    )
 
 
 class _Search:
@@ -64,6 +68,15 @@ class _Search:
             one: number for number, kind in enumerate(trial.kinds) for one in kind
         } | {one: one for one in self._examples}
         self._chosen: Counter[object] = Counter()
+
+    def first_finding(self, histories: Iterable[list[_Step]]) -> Finding | None:
+        """Run histories until one has a finding, and return that with its shortest history."""
+        for steps in histories:
+            if finding := self.run(steps):
+                return self.shortest(steps, finding)
+            if self.stalls >= _MOST_STALLS:
+                break
+        return None
 
     def histories(self) -> Iterator[list[_Step]]:
         """Yield histories of the examples, and then of random commands."""
