@@ -5,20 +5,23 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from itertools import cycle
+from itertools import cycle, takewhile
+from operator import eq
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from dengine_sm.conformance._harness.calls import ChunkCall, spelled_out
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver, Reads
-from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.findings import Finding, describe_error, shown_apart
 from dengine_sm.conformance._harness.overlap import overlap
 from dengine_sm.contract import LogId
 from dengine_sm.storage._model import MismatchError
@@ -198,8 +201,40 @@ def expect_whole_chunks(case: Case, reads: Reads | None = None) -> None:
         if seen.error:
             case.expect(f"{seen.name} in another thread", "no error", seen.error)
         elif not matching_ends(case, seen):
-            expected = "what it is at the end of a chunk"
-            case.expect(f"{seen.name} in another thread", expected, repr(seen.value))
+            _add_torn_read(case, seen)
+
+
+def _add_torn_read(case: Case, seen: Observation) -> None:
+    """Note a finding with the nearest right answer, and only the chunks next to that answer.
+
+    The history is not shrunk, because a race may not recur.
+    """
+    what, observed = f"{seen.name} in another thread", repr(seen.value)
+    if any(one.what == what for one in case.findings):
+        return
+    # The chunk after `seen.after` may have begun to change the state.
+    first = max(bisect_right(case.ends, seen.before.index) - 1, 0)
+    last = max(bisect_right(case.ends, seen.after.index), first)
+    right = {end: repr(case.due.state(end)[seen.name]) for end in case.ends[first : last + 1]}
+    end = min(right, key=lambda one: _distance(right[one], observed))
+    at = case.ends.index(end)
+    lines = [
+        f"entries 1 to {len(case.log)} are applied, while other threads read",
+        f"the read begins at last_applied() {seen.before.index}, and ends at {seen.after.index}",
+        "left out: all chunks but those next to the expected answer",
+        *(ChunkCall.of(one, False) for one in case.chunks[max(at - 1, first) : min(at + 1, last)]),
+    ]
+    expected, observed = shown_apart(right[end], observed)
+    expected = f"what it is at the end of a chunk; the nearest is after entry {end}:\n{expected}"
+    history = tuple(spelled_out(lines, case.describe))
+    case.findings.append(Finding(what, expected, observed, history, steps=case.log))
+
+
+def _distance(one: str, other: str) -> int:
+    """Return the length of the part between the common beginning and end of two texts."""
+    same: int = sum(takewhile(bool, map(eq, one, other)))
+    same += sum(takewhile(bool, map(eq, reversed(one[same:]), reversed(other[same:]))))
+    return max(len(one), len(other)) - same
 
 
 def matching_ends(case: Case, observation: Observation) -> list[int]:
