@@ -16,6 +16,10 @@ from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 
 _MOST_BLAMED = 20
+_MOST_READS = 50
+"""Of more reads than this, as for the items of a large state, only the failed one is replayed."""
+_LONG = 4000
+"""The steps for shrinking are granted once more for this many entries, to halve a long history."""
 _RENEWAL: Sequence[Entry | None] = [None]
 
 
@@ -42,9 +46,23 @@ def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Fi
     """
     trial = case.trial
     # A log of effects cannot be shrunk, because each effect needs all effects before it.
-    if trial.logs_effects or not replay(trial, steps, reads)[0]:
+    if trial.logs_effects:
         return None
-    return blame(trial, shortened(steps, lambda fewer: replay(trial, fewer, reads)[0]), reads)
+    if reads and len(reads) > _MOST_READS:
+        failed = f"{case.findings[0].what} {case.findings[0].expected}"
+        reads = {name: read for name, read in reads.items() if name in failed}
+    finding, rejected = replay(trial, steps, reads)
+    if not finding:
+        return None
+
+    def fails(fewer: Steps) -> bool:
+        return replay(trial, fewer, reads)[0] is not None
+
+    steps = [*finding.steps]  # they end at the failure
+    if rejected and fails(accepted := [one for at, one in enumerate(steps) if at not in rejected]):
+        steps = accepted
+    budget = trial.shrinking_steps * (1 + len(steps) / _LONG)
+    return blame(trial, shortened(steps, fails, budget), reads)
 
 
 def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:

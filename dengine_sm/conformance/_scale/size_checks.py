@@ -9,6 +9,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
+from dengine_sm.conformance._fuzz.divergence import run_on_replicas
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver, Reads
@@ -174,8 +175,7 @@ def renew_a_large_state(trial: Trial) -> None:
 
 
 def _renew(trial: Trial, history: Chunks, reads: Reads) -> None:
-    with trial.case(history) as case:
-        replicas = Replicas(case, reads)
+    def run(case: Case, replicas: Replicas) -> None:
         for chunk in _cut(case, 500):
             replicas.apply(chunk)
         replicas.renew()
@@ -186,6 +186,8 @@ def _renew(trial: Trial, history: Chunks, reads: Reads) -> None:
             replicas.compare()
             replicas.propose(*trial.rng.choices(trial.commands, k=60))
             replicas.compare()
+
+    run_on_replicas(trial, history, run, reads)
 
 
 def kill_after_many_chunks(trial: Trial) -> None:
