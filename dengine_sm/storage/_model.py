@@ -31,6 +31,19 @@ class MismatchError(Exception):
     The three arguments say what was checked, what was expected, and what was observed.
     """
 
+    key: bytes | None = None
+    """The key of the row that an engine has read wrongly, if there is one."""
+    owner: object = None
+    """The engine or the view whose read was wrong."""
+    is_from_restart = False
+    """Whether the same read of an engine was right just before a restart."""
+
+
+class WriteCall(str):
+    """The line in a history for a write of an engine. It keeps the keys of the write."""
+
+    keys: Sequence[bytes]
+
 
 def expect_rows(read: str, expected: Iterable[Any], rows: Iterable[Any], view: View) -> None:
     """Raise `MismatchError` unless a view's scan gave the expected rows, and only `bytes`."""
@@ -52,7 +65,11 @@ def _mismatch(read: str, expected: Any, row: Any, owner: object, method: str) ->
         "no more rows" if value is None and method == "scan" else brief(value)
         for value in (expected, row)
     )
-    return MismatchError(read, one, other + defined_at(owner, method))
+    error = MismatchError(read, one, other + defined_at(owner, method))
+    error.owner = owner
+    keys = [pair[0] for pair in (expected, row) if isinstance(pair, tuple) and pair]
+    error.key = min((key for key in keys if isinstance(key, bytes)), default=None)
+    return error
 
 
 def _shown(rows: Changes) -> str:
@@ -102,6 +119,11 @@ class ModelledEngine:
         """
         self.called: tuple[object, str] = self.engine, ""
         """The owner and the name of the method that was called last."""
+        self.last_line = ""
+        """The line that `note` got for the method that was called last."""
+        self.restarts = 0
+        self.suspects: Sequence[bytes] = ()
+        """If there are any, `reopen` compares these keys and all rows before and afterwards."""
         self._create, self._is_strict = create, is_strict
         self._unclosed: dict[object, Any] = {}
         """The engine and the views that still have to be closed, in the order of opening.
@@ -110,13 +132,20 @@ class ModelledEngine:
         `ModelledView`.
         """
 
-    def method(self, owner: object, name: str, arguments: str = "") -> Any:
+    def method(
+        self, owner: object, name: str, arguments: str = "", *, written: Iterable[bytes] = ()
+    ) -> Any:
         """Record a call that is about to be made, and return the method to call.
 
-        `owner` is the engine, a view or a shared reader.
+        `owner` is the engine, a view or a shared reader. `written` has the keys of a write.
         """
         self.called = owner, name
-        self.note(f"{type(owner).__name__}.{name}({arguments})")
+        line = f"{type(owner).__name__}.{name}({arguments})"
+        if written:
+            line = WriteCall(line)
+            line.keys = [*written]
+        self.last_line = line
+        self.note(line)
         if inspect.iscoroutinefunction(method := getattr(owner, name)):
             raise TypeError("expected def, observed async def")
         return method
@@ -127,6 +156,18 @@ class ModelledEngine:
             self.rows_compared += 1
             if _differs(one, row, self._is_strict):
                 raise _mismatch(read, one, row, *self.called)
+
+    def expect_values(
+        self, read: str, owner: object, rows: Mapping[bytes, bytes], keys: Iterable[bytes]
+    ) -> None:
+        """Raise `MismatchError` unless the `get` of an engine or a view agrees with `rows`."""
+        for key in keys:
+            value = self.method(owner, "get", brief(key))(key)
+            self.rows_compared += 1
+            if _differs(rows.get(key), value, self._is_strict):
+                error = _mismatch(read, rows.get(key), value, *self.called)
+                error.key = key
+                raise error
 
     def open(self) -> None:
         """Open the engine."""
@@ -151,15 +192,24 @@ class ModelledEngine:
 
     def reopen(self) -> None:
         """Close the engine, and open a new instance."""
+        if self.suspects:
+            self.compare(self.suspects)
         self.close()
         self.engine = self._create()
+        self.restarts += 1
         self.open()
+        if self.suspects:
+            try:
+                self.compare(self.suspects)
+            except MismatchError as exc:
+                exc.is_from_restart = True
+                raise
 
     def write(self, rows: Changes) -> None:
         """Write to the engine, and then to the model."""
         deleted = [key for key, value in rows.items() if value is None]
         self.written.update(rows)
-        self.method(self.engine, "write", _shown(rows))(given := dict(rows))
+        self.method(self.engine, "write", _shown(rows), written=rows)(given := dict(rows))
         if self._is_strict and given != rows:  # a state machine uses the rows after the write
             observed = f"changed{defined_at(*self.called)}"
             raise MismatchError("the argument of Engine.write()", "unchanged", observed)
@@ -182,10 +232,14 @@ class ModelledEngine:
         self._unclosed[view] = view.view
         return view
 
+    def opening_of(self, view: object) -> str | None:
+        """Return the very line that `note` got when a view was opened; None if no open view."""
+        models = (model for model, one in self._unclosed.items() if one is view)
+        return next((one.opening for one in models if isinstance(one, ModelledView)), None)
+
     def get(self, keys: Sequence[bytes]) -> None:
         """Read keys with the engine's `get`, and compare the values with the expected ones."""
-        values = (self.method(self.engine, "get", brief(key))(key) for key in keys)
-        self.expect("a value of Engine.get()", map(self.rows.get, keys), values)
+        self.expect_values("a value of Engine.get()", self.engine, self.rows, keys)
 
     def get_many(self, keys: Sequence[bytes]) -> None:
         """Read keys with the engine's `get_many`, and compare the values with the expected ones."""
@@ -211,7 +265,7 @@ class ModelledView:
     """A view, and the rows that it must show."""
 
     def __init__(self, engine: ModelledEngine, view: View) -> None:
-        self.view = view
+        self.view, self.opening = view, engine.last_line
         self._engine = engine
         self._rows, self._keys = dict(engine.rows), sorted(engine.rows)
 
@@ -248,8 +302,7 @@ class ModelledView:
 
     def get(self, keys: Sequence[bytes]) -> None:
         """Read keys with the view's `get`, and compare the values with the expected ones."""
-        values = (self._engine.method(self.view, "get", brief(key))(key) for key in keys)
-        self._engine.expect("a value of View.get()", map(self._rows.get, keys), values)
+        self._engine.expect_values("a value of View.get()", self.view, self._rows, keys)
 
     def close(self) -> None:
         """Close the view, unless it is closed."""

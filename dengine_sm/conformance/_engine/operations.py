@@ -12,6 +12,7 @@ from random import Random
 import attrs
 
 from dengine_sm._base.source_lines import defined_at, raised_at
+from dengine_sm.conformance._engine.excerpts import calls_about
 from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.findings import Finding, require
@@ -24,6 +25,7 @@ from dengine_sm.conformance._harness.observers import (
     without_threads,
 )
 from dengine_sm.conformance._harness.shapes import OF_ENGINES
+from dengine_sm.conformance._harness.source import lines_at
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
@@ -89,17 +91,31 @@ def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) ->
 
 
 def _attempt(
-    trial: Trial, run: Scenario, shorten: Callable[[list[str]], list[str]] = list
+    trial: Trial,
+    run: Scenario,
+    shorten: Callable[[list[str]], list[str]] = list,
+    suspects: Sequence[bytes] = (),
 ) -> list[Finding]:
-    """Run a scenario on a new engine, and return its finding in a list, if there is one."""
+    """Run a scenario on a new engine, and return its finding in a list, if there is one.
+
+    If a read is wrong after a restart, the scenario is repeated with that key in `suspects`, to
+    see whether the restart has changed the answer.
+    """
+    random_state, key = trial.rng.getstate(), None
     with Case(trial) as case:
         engine = case.open_engine()
+        engine.suspects = suspects
         try:
             run(engine)
             engine.close()
         except Exception as exc:
-            case.history = shorten(case.history)
+            owner = engine.called[0]
             if isinstance(exc, MismatchError):
+                key, owner = exc.key, exc.owner
+            case.history = calls_about(key, engine.opening_of(owner), shorten(case.history))
+            if isinstance(exc, MismatchError):
+                if exc.is_from_restart:
+                    return [_of_restart(exc, engine, case.history)]
                 raise
             place = raised_at(exc) or defined_at(*engine.called)
             call = case.history[-1].partition("(")[0]
@@ -110,7 +126,25 @@ def _attempt(
                 case.add(f"what {call}() returns", advice, observed)
             else:
                 case.add(f"{call} fails", "no exception", observed)
-    return case.findings
+    if suspects:
+        return []
+    if key is None or not engine.restarts:
+        return case.findings
+    trial.rng.setstate(random_state)
+    return _attempt(trial, run, shorten, [key]) or case.findings
+
+
+def _of_restart(error: MismatchError, engine: ModelledEngine, history: Sequence[str]) -> Finding:
+    """Return the finding for a read that a restart has spoiled, which is not the read's fault."""
+    read, expected, observed = error.args
+    return Finding(
+        f"{read}, which was right before close() and open()",
+        expected,
+        observed.removesuffix(defined_at(*engine.called)),
+        tuple(history),
+        source=lines_at(defined_at(engine.engine, name) for name in ("write", "close", "open")),
+        clause="CRASH-2",
+    )
 
 
 @contextmanager

@@ -42,7 +42,7 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
     These are the lines that the finding's text names. If it names none, they are the first lines of
     the methods that are responsible for the clause.
     """
-    if named := _lines([finding.observed, finding.what]):
+    if named := finding.source or lines_at([finding.observed, finding.what]):
         return named
     four, twenty, of_engine = next(_METHODS[one] for one in _METHODS if clause.startswith(one))
     if isinstance(machine, Adapter):
@@ -53,10 +53,11 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
         owner, names = type(machine), twenty.split()
     if (call := re.match(r"(\w+)\(", finding.what)) and hasattr(owner, call[1]):
         names.insert(0, call[1])
-    return _lines(defined_at(owner, name) for name in names)
+    return lines_at(defined_at(owner, name) for name in names)
 
 
-def _lines(texts: Iterable[str]) -> str:
+def lines_at(texts: Iterable[str]) -> str:
+    """Return the source line at the last place that each text names, as `file:line: text`."""
     places = dict.fromkeys(one for text in texts for one in _PLACE.findall(text)[-1:])
     return "\n".join(
         f"{file}:{at}: {linecache.getline(file, int(at)).strip()}" for file, at in places
