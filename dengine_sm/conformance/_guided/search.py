@@ -14,7 +14,7 @@ import attrs
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._first_pass.histories import History
 from dengine_sm.conformance._guided.edits import Editor
-from dengine_sm.conformance._guided.messages import readings
+from dengine_sm.conformance._guided.messages import Reference, readings
 from dengine_sm.conformance._guided.runs import Done, Plan, Run, Step
 from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._harness.trial import Trial
@@ -186,9 +186,17 @@ class GuidedSearch:
                 wait_ms, previous = 0, hash((*counts,))
         accepted = [one.step for one in done if one.is_accepted]
         self._accepted.update(one.kind for one in accepted)
-        self.linked.update(self._examples[one.kind] for one in accepted if one.message.references)
+        self.linked.update(self._examples[one.kind] for one in accepted if self._is_linked(one))
         self._visits.update({probe for one in done for probe in one.counts})
         return new_at
+
+    def _is_linked(self, step: Step) -> bool:
+        """Tell whether a step differs from its example in references, and in nothing else."""
+        if not step.message.references or self._examples[step.kind] in self.linked:
+            return False
+        own = [one for one in step.message.fields if not isinstance(one[1], Reference)]
+        examples = self._steps[step.kind][: self._readings[step.kind]]
+        return any(all(field in one.message.fields for field in own) for one in examples)
 
     def _in_order(self, run: Run) -> Plan:
         """Yield the examples in order, each with other earlier answers until it is accepted.
