@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import hashlib
 import json
 import re
@@ -200,6 +201,17 @@ class NeverAnswers(Parcels):
 MISTAKES = [
     name for name, one in [*globals().items()] if "expected" in getattr(one, "__dict__", ())
 ]
+
+
+class Right(enum.Flag):
+    READ = 1
+
+
+class AnswersInByteArrays(Parcels):
+    no_rights = Right(0)
+
+    def answer(self, token):
+        return bytearray(super().answer(token))
 
 
 def subject_of(name):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from contextlib import closing
 
@@ -82,6 +83,27 @@ def test_the_seed_alone_determines_the_search_and_a_correct_machine_is_never_sus
         return [run.history() for run in runs]
 
     assert histories(1) == histories(1) != histories(2)
+
+
+@pytest.mark.slow
+def test_a_flag_without_a_name_and_a_bytearray_do_not_disturb_the_search(trial_of):
+    with trial_of("AnswersInByteArrays") as trial:
+        assert (first := FirstPass(trial)).run() is None
+
+    assert not first.warnings and set(first.tally.commands.values()) >= {None}
+
+
+def test_a_search_with_very_slow_steps_gives_up_with_a_warning(trial_of, monkeypatch):
+    seconds = itertools.count()
+    for module in "runs", "search":
+        monkeypatch.setattr(
+            f"dengine_sm.conformance._guided.{module}.process_time", seconds.__next__
+        )
+
+    with trial_of("Parcels") as trial, trial.probes.inserted():
+        assert (first := FirstPass(trial)).follow_the_code() is None
+
+    assert "ended early" in first.warnings["APPLY-1"][0] and next(seconds) < 20
 
 
 def test_repeated_waits_lead_to_no_date_that_a_correct_machine_cannot_handle(trial_of):

@@ -219,7 +219,7 @@ def _computed(node: ast.AST) -> int | None:
 
 def _scalars(value: object, depth: int = 0) -> Iterator[int | float | str]:
     if isinstance(value, Enum):
-        yield from (value.name, *_scalars(value.value))
+        yield from (*_scalars(value.name), *_scalars(value.value))  # a flag may have no name
     elif type(value) in (int, float, str):
         assert isinstance(value, int | float | str)
         yield value

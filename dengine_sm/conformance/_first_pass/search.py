@@ -98,6 +98,11 @@ class FirstPass:
                 # A varied query may be malformed, for which `ValueError` is a fair answer.
                 if not isinstance(error.__cause__, ValueError):
                     self._warn_of_query(query, error)
+        if search.has_given_up:
+            self.warnings["APPLY-1"] = (
+                "the search that follows your code has ended early, because some commands are slow",
+                "lower the limits of their work in a subclass, and test that",
+            )
         for example, is_query in search.linked:
             (self.tally.queries if is_query else self.tally.commands)[example] = None
         # The library saves a class with four methods between two chunks.

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from time import process_time
 from typing import Any, NamedTuple
 
 import attrs
@@ -70,9 +72,18 @@ class Run:
         trial: has the machine.
         is_watchful: whether to compare the state before and after each rejected command.
         reloads: whether to reload a replica where the plan says so, or only to note the place.
+        until_s: the processor time of this process at which the run ends early.
     """
 
-    def __init__(self, trial: Trial, *, is_watchful: bool = False, reloads: bool = True) -> None:
+    def __init__(
+        self,
+        trial: Trial,
+        *,
+        is_watchful: bool = False,
+        reloads: bool = True,
+        until_s: float = math.inf,
+    ) -> None:
+        self._until_s = until_s
         self._trial, self._is_watchful, self._has_replica = trial, is_watchful, reloads
         self._most_cost = trial.effort(3000, 80_000, 2_500_000)
         self.steps: list[Step | None] = []
@@ -176,7 +187,7 @@ class Run:
             if step is None:
                 return True
             self._do(driver, step)
-            if self.is_suspicious or self.cost > self._most_cost:
+            if self.is_suspicious or self.cost > self._most_cost or process_time() > self._until_s:
                 break
         return False
 
@@ -190,11 +201,11 @@ class Run:
         before = self._state(driver) if is_watched and not step.is_query else None
         take()
         is_accepted, answer = (self._ask if step.is_query else self._apply)(driver, data)
-        self.done.append(Done(step, is_accepted, counts := take(), answer or b""))
+        counts, answer = take(), bytes(answer or b"")  # a bytearray is not hashable
+        self.done.append(Done(step, is_accepted, counts, answer))
         self.cost += 1 + sum(counts.values()) / _STATEMENTS_IN_A_STEP
-        self.cost += (len(data) + len(answer or b"")) / _BYTES_IN_A_STEP + len(
-            self._log
-        ) / _ENTRIES_IN_A_STEP
+        self.cost += (len(data) + len(answer)) / _BYTES_IN_A_STEP
+        self.cost += len(self._log) / _ENTRIES_IN_A_STEP
         if is_accepted and answer:
             self.answers[step.kind].append(answer)
         if is_accepted and data and not step.is_query:
@@ -241,10 +252,10 @@ class Run:
                 return values_of(answer)[reference.position][1]
         return reference.example
 
-    def accepted_answers(self) -> set[bytes | None]:
+    def accepted_answers(self) -> set[bytes]:
         """Return the distinct answers of the accepted commands."""
         pairs = zip(self._log, self._results, strict=False)
-        return {result.value for entry, result in pairs if entry.data and result.succeeded}
+        return {bytes(one.value or b"") for entry, one in pairs if entry.data and one.succeeded}
 
 
 def _in_its_thread(driver: Driver, function: Callable[[], bool]) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
 from random import Random
+from time import process_time
 
 import attrs
 
@@ -27,6 +28,10 @@ _SHORT = 40
 _SHARE_OF_LONG = 0.35
 _STEPS_BETWEEN_SAMPLES = 10_000
 _STEPS_OF_A_DIAGNOSIS = 500
+_MOST_S = 15, 100, 3600
+"""The processor time after which the search gives up, by profile. Its steps take several times
+less, unless a command does much work in native code, which the probes do not count.
+"""
 
 _Key = tuple[tuple[Hashable, ...], str, int]
 """A path, which begins with whether its step was accepted, and the name and value of a context."""
@@ -76,6 +81,8 @@ class GuidedSearch:
         self._tested = {(probe, 1) for probe in trial.probes.take()}
         """The probes, each with a rough count, that a fully tested history has reached."""
         self._long_runs: set[Hashable] = set()
+        self.has_given_up = False
+        """Whether the search has ended before its steps were spent, because they were too slow."""
 
     def _budget(self) -> int:
         """Return the number of steps for the search, which grows with the size of the code."""
@@ -89,14 +96,18 @@ class GuidedSearch:
     def runs(self) -> Iterator[tuple[Run, History | None]]:
         """Yield each run, with its history if that is suspicious or new, and needs all tests."""
         budget, spent, spent_on_long, sampled = self._budget(), 0.0, 0.0, 0.0
+        until_s = process_time() + self._trial.effort(*_MOST_S)
         while self._steps and spent < budget:
-            run = Run(self._trial, is_watchful=self._rng.random() < 0.3)
+            run = Run(self._trial, is_watchful=self._rng.random() < 0.3, until_s=until_s)
             is_long = spent > budget / 5 and spent_on_long < _SHARE_OF_LONG * spent
             plan = (
                 self._plan(run, is_long) if spent > min(budget / 5, 5000) else self._in_order(run)
             )
             restarts = self._trial.subject.is_durable and self._rng.random() < 0.5
             run.follow(plan, restarts=restarts, elsewhere=self._rng.random() < 0.15)
+            if process_time() > until_s and not run.is_suspicious:
+                self.has_given_up = True
+                return
             spent, spent_on_long = spent + run.cost, spent_on_long + run.cost * is_long
             new_at = self._learn(run.done)
             is_sampled = not is_long and spent - sampled > _STEPS_BETWEEN_SAMPLES

@@ -37,7 +37,7 @@ class Tally:
     def note_answer(self, answer: bytes | None) -> None:
         """Note the answer of an accepted command."""
         if len(self.answers) < 2:
-            self.answers.add(answer or b"")
+            self.answers.add(bytes(answer or b""))
 
     def summary(self) -> dict[str, Any]:
         """Return the counts of commands, states and snapshots, for the report's field `exercised`.
