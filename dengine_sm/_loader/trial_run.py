@@ -121,7 +121,7 @@ def check_machine(
                 findings = causes.check() or findings
     for finding in findings:  # what the host lacks is no fault of the plugin
         raise_if_shortage(RuntimeError(finding), _CHECK.format(name))
-        if advice := missing_feature_in(finding):
+        if str(root) in finding and (advice := missing_feature_in(finding)):
             raise StorageError(f"{_CHECK.format(name)} in TMPDIR: {finding}{advice}")
     refuse("state machine", name, findings)
     return run.shares_state, run.empty_len

@@ -32,6 +32,8 @@ def take_from_earlier_user(directory: Path) -> None:
             try:
                 directory.chmod(0o700)  # root may, and leaves the directory to the service's user
             except PermissionError:
+                if directory.is_symlink():  # the files that it leads to would stay behind
+                    raise
                 os.listdir(directory)  # if its files cannot be moved, nothing is changed
                 directory.rename(earlier)
                 _move_files(earlier, directory)
