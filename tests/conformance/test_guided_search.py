@@ -53,14 +53,15 @@ def test_a_hidden_mistake_is_found_under_its_clause(name, trial_of):
 
 
 @pytest.mark.slow
-def test_an_example_that_needs_an_answer_counts_as_accepted(trial_of):
+def test_the_summary_says_that_an_example_works_with_an_answer(trial_of):
     with trial_of("Parcels") as trial:
         first = FirstPass(trial)
 
         assert first.run() is None
 
     assert first.warnings == {}
-    assert first.summary()["never_accepted"] == first.summary()["never_answered"] == []
+    listed = first.summary()["never_accepted"] + first.summary()["never_answered"]
+    assert ["from an earlier answer" in one["reason"] for one in listed] == [True] * 3
 
 
 @pytest.mark.slow

@@ -104,7 +104,10 @@ class FirstPass:
                 "lower the limits of their work in a subclass, and test that",
             )
         for example, is_query in search.linked:
-            (self.tally.queries if is_query else self.tally.commands)[example] = None
+            # The example stays in the summary, because it may be meant to be rejected.
+            reasons = self.tally.queries if is_query else self.tally.commands
+            if reason := reasons.get(example):
+                reasons[example] = f"{reason} (but it works with a value from an earlier answer)"
         # The library saves a class with four methods between two chunks.
         if "SNAP-1" not in self._clauses or isinstance(self._trial.unstarted, Adapter):
             return None

@@ -202,12 +202,12 @@ class GuidedSearch:
         return new_at
 
     def _is_linked(self, step: Step) -> bool:
-        """Tell whether a step differs from its example in references, and in nothing else."""
+        """Tell whether a step is its example with references in place of some of the values."""
         if not step.message.references or self._examples[step.kind] in self.linked:
             return False
         own = [one for one in step.message.fields if not isinstance(one[1], Reference)]
         examples = self._steps[step.kind][: self._readings[step.kind]]
-        return any(all(field in one.message.fields for field in own) for one in examples)
+        return bool(own) and any(all(at in one.message.fields for at in own) for one in examples)
 
     def _in_order(self, run: Run) -> Plan:
         """Yield the examples in order, each with other earlier answers until it is accepted.
