@@ -100,12 +100,12 @@ class Guide:
     def code(self, word):
         return re.search(rf"`([^`\n]*{re.escape(word)}[^`\n]*)`", self.text)[1]
 
-    def run(self, start, code=0):
+    def run(self, start, code=0, more=()):
         """Run a line; one of `dengine-sm` in this process, which saves the imports."""
         if not (line := self.line(start)).startswith("dengine-sm"):
             return subprocess.check_output(["sh", "-c", line], text=True)
         line = re.sub(r'"\$(\w+)"', lambda one: shlex.quote(os.environ[one[1]]), line)
-        return cli(*shlex.split(line)[1:], code=code).stdout
+        return cli(*shlex.split(line)[1:], *more, code=code).stdout
 
 
 def edited(text, old, new):
@@ -293,7 +293,8 @@ def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa:
                 total = int(guide.run("query"))
                 assert total - paid in (0, 1)  # the kill may have taken an answer
                 assert int(guide.run("call")) == total + 5
-                indexes = re.findall(r"(?m)^ *(\d+) .* 1$", guide.run("history"))
+                listed = guide.run("history", more=["--limit", "0"])  # there may be over 50
+                indexes = re.findall(r"(?m)^ *(\d+) .* 1$", listed)
                 assert len(indexes) == total
                 guide.run("restore")
                 with connect(sys.modules["wallet"].Wallet, "before/").serve() as earlier:
