@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 from conformance.engines import DictEngine, DictView, subject_of
-from conformance.test_each_command import Lists, commands_in
+from conformance.lists import Lists, commands_in
 from conformance.trials import after
 from support.tallies import KEYS, Tally
 
