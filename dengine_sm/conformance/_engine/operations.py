@@ -135,14 +135,18 @@ def _attempt(
 
 
 def _of_restart(error: MismatchError, engine: ModelledEngine, history: Sequence[str]) -> Finding:
-    """Return the finding for a read that a restart has spoiled, which is not the read's fault."""
+    """Return the finding for a read that is wrong only after a restart.
+
+    The restart may have lost the row, or the read may be wrong for rows that are only in files.
+    """
     read, expected, observed = error.args
+    places = [defined_at(engine.engine, name) for name in ("write", "close", "open")]
     return Finding(
         f"{read}, which was right before close() and open()",
         expected,
         observed.removesuffix(defined_at(*engine.called)),
         tuple(history),
-        source=lines_at(defined_at(engine.engine, name) for name in ("write", "close", "open")),
+        source=lines_at([*places, defined_at(*engine.called)]),
         clause="CRASH-2",
     )
 

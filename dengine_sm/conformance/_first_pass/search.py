@@ -98,16 +98,17 @@ class FirstPass:
                 # A varied query may be malformed, for which `ValueError` is a fair answer.
                 if not isinstance(error.__cause__, ValueError):
                     self._warn_of_query(query, error)
-        if search.has_given_up:
-            self.warnings["APPLY-1"] = (
-                "the search that follows your code has ended early, because some commands are slow",
-                "lower the limits of their work in a subclass, and test that",
-            )
         for example, is_query in search.linked:
             # The example stays in the summary, because it may be meant to be rejected.
             reasons = self.tally.queries if is_query else self.tally.commands
             if reason := reasons.get(example):
                 reasons[example] = f"{reason} (but it works with a value from an earlier answer)"
+        if search.has_given_up:
+            self.warnings["APPLY-1"] = (
+                "the search that follows your code has ended early, because some commands are slow",
+                "lower the limits of their work in a subclass, and test that",
+            )
+            return None
         # The library saves a class with four methods between two chunks.
         if "SNAP-1" not in self._clauses or isinstance(self._trial.unstarted, Adapter):
             return None

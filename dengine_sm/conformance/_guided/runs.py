@@ -19,6 +19,7 @@ from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.findings import differ
+from dengine_sm.conformance._harness.shapes import read
 from dengine_sm.conformance._harness.subject import query_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import ApplyResult, Entry
@@ -226,7 +227,7 @@ class Run:
         self._queries.pop(query, None)
         self._queries[query] = True
         try:
-            return True, driver.machine.handle_query(query)
+            return True, read(driver.machine, "handle_query", query)
         except QueryError as exc:
             self._queries[query] = False
             self.query_errors.append((query, exc))
