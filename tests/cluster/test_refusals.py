@@ -287,6 +287,13 @@ async def test_a_half_written_creds_file_is_a_passing_error(tmp_path):
             assert (await node.propose(b"")).succeeded
 
 
+async def test_a_creds_file_may_be_empty_if_no_server_asks_for_it(tmp_path):
+    (file := tmp_path / "user.creds").touch()
+    with Servers(tmp_path, 1) as servers:
+        async with servers.node(tmp_path, credentials=file) as node:
+            assert (await node.propose(b"")).succeeded
+
+
 async def test_a_tier_limits_the_bytes_of_one_replica(tmp_path):
     operator, file = Operator(tmp_path, ["R1", "R3"], 3), tmp_path / "user.creds"
     file.write_text(operator.creds())

@@ -12,15 +12,10 @@ _FORM = re.compile(rb"(?s)BEGIN (NATS USER JWT|USER NKEY SEED)[^\n]*\n\s*(\S+)")
 
 
 class CredsFile:
-    """A user's JWT and seed, which are read again for each login.
-
-    Raises:
-        NatsError: the file is not readable, or not complete.
-    """
+    """A user's JWT and seed, which are read whenever a server asks for them."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._jwt = path.absolute(), b""
-        self.sign("")
 
     def sign(self, nonce: str) -> bytes:
         """Read the file, and return the signature of a server's nonce.

@@ -31,6 +31,7 @@ _RATES = 16e3, 2e6
 """Least and most bytes a second that sending is assumed to reach."""
 _LOGIN = re.compile(
     "(?i)authorization violation|authentication (expired|revoked)|secure connection"
+    "|expected a whole user JWT"
 )
 _TLS = re.compile("CERTIFICATE|UNKNOWN_CA|WRONG_VERSION_NUMBER")
 _DENIED = re.compile('(?i)permissions violation for (publish|subscription) to "([^"]*)"')

@@ -7,6 +7,7 @@ import base64
 import http.client
 import json
 import math
+import os
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -123,10 +124,10 @@ class Servers:
             CommitLogError: no server accepts a connection, they are too old, or do not sync.
         """
         options = self._options
-        try:
-            creds = CredsFile(options.credentials) if options.credentials else None
-        except NatsError as exc:
-            raise CommitLogError(str(exc), is_lasting=True) from exc
+        if options.credentials and not os.access(options.credentials, os.R_OK):
+            text = f"log.options.credentials: cannot read {options.credentials}"
+            raise CommitLogError(text, is_lasting=True)
+        creds = CredsFile(options.credentials) if options.credentials else None
         self.client.tls_files = tls = _tls_files(options)
         reasons: set[str] = set()
         refused: asyncio.Future[None] = asyncio.get_running_loop().create_future()
