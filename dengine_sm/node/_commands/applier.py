@@ -310,9 +310,9 @@ class Applier:
         """Begin a new state; the present state answers reads until the new one has caught up."""
         if not isinstance(cause, PurgedError):
             raise_if_shortage(cause, self._manager.directory.path)
-        if self._rebuilt_at == self.applied.index and not isinstance(cause, PurgedError):
-            # the rebuilt state fails at the same entry, so the storage is not the cause
-            raise cause
+            if self._rebuilt_at == self.applied.index:
+                # the rebuilt state fails at the same entry, so the storage is not the cause
+                raise cause
         self._rebuilt_at = self.applied.index
         self._proposer.pause("the state had to be rebuilt")
         until, level = max(self.applied.index, self._log.last_log_id.index), logging.WARNING
