@@ -96,7 +96,10 @@ class DropsDeletionsAboveOldRows(Layers):
 
 
 class CancelsADeletionWithANewerRow(Layers):
-    """It forgets that the oldest layer may have the row as well."""
+    """An engine that drops a deletion together with the newer row that it deletes.
+
+    The oldest layer may have that row as well, and the row then comes back.
+    """
 
     def merged_above(self, layers):
         rows = self.merged(layers)

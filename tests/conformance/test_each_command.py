@@ -57,7 +57,10 @@ class FailsInTheBackground(Lists):
 
 
 class CopiesOnlyForItsFirstSnapshot(Lists):
-    """It copies a list once, and forgets that each further snapshot shares the copy."""
+    """A machine that copies a list only before its first change.
+
+    A later snapshot shares that copy, and so sees the changes that follow.
+    """
 
     copied = frozenset()
 

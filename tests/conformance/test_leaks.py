@@ -28,7 +28,10 @@ def hold_a_thread_with_a_descriptor():
 
 
 class Pooled(engines.DictEngine):
-    """Its library has one pool for the process, which grows at every `step`th use up to `limit`."""
+    """An engine whose library has one pool for the whole process.
+
+    The pool grows at every `step`th use, until it has the size `limit`.
+    """
 
     uses, step, limit = 0, 5, 20
 

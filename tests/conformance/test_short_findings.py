@@ -129,7 +129,7 @@ def test_the_history_of_a_large_state_is_shrunk(tmp_path):
 
 
 class TearsOneRead(Tally):
-    """Its first read of a state with eleven commands has a wrong end."""
+    """A machine with one torn read: its first answer after eleven commands ends in "torn"."""
 
     has_torn = False
 
