@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from datetime import date, timedelta
+from functools import partial
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -39,6 +40,10 @@ SUBSCRIPTION = """
             self.book(Booking(show=date(2029, 1, 1), seat=1, email="subscriber"))
         else:
             self.call_later(timedelta(seconds=0.2), Shop.renew)
+"""
+BOOKING_WITH_GATE = """
+class Booking(Order):
+    gate: str = "north"
 """
 SHOP_ROUTES = """
 @app.get("/worker")
@@ -146,7 +151,12 @@ def shop_releases(guide):
     first = edited(first, f"timeout_s={guide.timeout_s}", "timeout_s=10")
     guide.timeout_s = 10  # the test's slow start has to outlast it
     first += in_workers + SHOP_ROUTES.format(metrics=guide.code(".metrics()"))
-    second = edited(first, "max_length=254)\n", "max_length=254)\n    gate: str = 'north'\n")
+    # The task does not get the new field. If it did, a receipt that is pending at the rollback
+    # would wait for the newer code for ever.
+    second = edited(first, "class Booking(BaseModel)", "class Order(BaseModel)")
+    second = edited(second, "max_length=254)\n", f"max_length=254)\n{BOOKING_WITH_GATE}")
+    second = edited(second, "send_receipt(booking: Booking", "send_receipt(booking: Order")
+    second = edited(second, "(send_receipt, booking,", "(send_receipt, Order(**dict(booking)),")
     second = edited(second, 'indexes=["email"]', 'indexes=["email", "seat"]')
     return first, edited(second, "timeout_s=", f"{guide.code('create=')}, timeout_s=")
 
@@ -201,9 +211,10 @@ def test_the_web_service(tmp_path, monkeypatch):
                 assert ("gate" in ticket) == (code is second)
             check_dashboard(guide)
             assert "dengine_sm_up 1" in service.ask("/metrics")
-            until(lambda: "tasks" not in status()["machine"], "all receipts", interval_s=0.07)
+            # Orders go on, so there may never be a moment without a pending task.
+            for path in [f"/receipts/{one['number']}" for one in service.answers]:
+                assert until(partial(service.ask, path), path) is True
 
-            assert service.ask("/receipts/1") is True
             assert service.ask("/commands/crash", True) is None
             assert re.search(r"(?s)crash has crashed\nTraceback.*KeyError: -1", service.output)
             until(lambda: "a request has crashed\nTraceback" in service.output)
