@@ -28,8 +28,8 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("untimed")
 
-_HAS_ROCKSDB = find_spec("dengine_sm_rocksdb") is not None
-collect_ignore = [] if _HAS_ROCKSDB else ["plugins/dengine-sm-rocksdb"]
+_MISSING_BACKENDS = [name for name in ("lmdb", "rocksdb") if not find_spec(f"dengine_sm_{name}")]
+collect_ignore = [f"plugins/dengine-sm-{name}" for name in _MISSING_BACKENDS]
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -38,9 +38,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip the tests that name RocksDB where its binding does not install."""
-    if not _HAS_ROCKSDB and "rocksdb" in item.name:
-        pytest.skip("needs dengine-sm-rocksdb")
+    """Skip the tests that name a backend whose binding does not suit this Python."""
+    for name in _MISSING_BACKENDS:
+        if name in item.name:
+            pytest.skip(f"needs dengine-sm-{name}")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -16,7 +16,7 @@ from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.loop_guard import running_loop, settle
 from dengine_sm._base.selector import new_selector
 from dengine_sm._base.signals import raise_interruption
-from dengine_sm._base.threads import Worker
+from dengine_sm._base.threads import Worker, start_in_empty_context
 from dengine_sm.errors import ClientError
 
 T = TypeVar("T")
@@ -64,7 +64,7 @@ class _UserLoop(_BaseLoop):
         super().__init__(skips_polls=False)
         self._ended = asyncio.Event()
         self._runner = threading.Thread(target=self._serve, name="dengine-sm-loop", daemon=True)
-        self._runner.start()
+        start_in_empty_context(self._runner)
 
     def _serve(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self):
@@ -188,7 +188,7 @@ class LoopThread:
         if self._thread.ident is None:  # otherwise `start` raises, and the loop must stay
             self._loop = _EventLoop()
             self._last: asyncio.Future[Coroutine[Any, Any, object]] = self._loop.create_future()
-        self._thread.start()
+        start_in_empty_context(self._thread)
         self._pid, self._is_open = os.getpid(), True
 
     def stop(self, last: Coroutine[Any, Any, object]) -> None:

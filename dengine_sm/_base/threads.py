@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import Context
 from typing import Any, TypeVar
 
 from dengine_sm._base.greenlets import stay_in
@@ -20,6 +21,15 @@ T = TypeVar("T")
 _USUAL_THREADS, _MOST_THREADS = 4, 256
 _WAIT_S, _QUICK_S = 0.05, 0.005
 _QUERY = "dengine-sm-query"
+
+
+def start_in_empty_context(thread: threading.Thread) -> None:
+    """Start a thread that does not see the caller's context variables.
+
+    On free-threaded Python, a thread inherits them. A thread that serves many callers would then
+    keep its first caller's `decimal` context, trace and request.
+    """
+    Context().run(thread.start)
 
 
 async def awaited(result: Awaitable[T] | T) -> T:
@@ -107,7 +117,7 @@ class Worker:
         pid = os.getpid()
         thread = threading.Thread(target=self._serve, args=[pid], name=self._name, daemon=True)
         try:
-            thread.start()
+            start_in_empty_context(thread)
             stay_in(pid)  # under gevent, other greenlets have run meanwhile
             self._threads.append(thread)
         except RuntimeError:  # Python 3.12 starts no thread at exit

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from weakref import ref
 from sortedcontainers import SortedList
 
 from dengine_sm._base.gc_freeze import untracked
+from dengine_sm._base.platform import IS_FREE_THREADED
 from dengine_sm._base.sorting import RUN, sorted_parts
 from dengine_sm.storage._rows import DATA
 from dengine_sm.storage.engine import Engine
@@ -133,9 +135,12 @@ class MemoryEngine(Engine):
         That method deletes rows a few at a time. Readers look here first, so that they see the
         whole write at once.
         """
-        # `get` becomes the dict's own method, because a call of a wrapper costs as much as the
-        # read.
-        self.get = self._rows.get  # type: ignore[method-assign, assignment]
+        self._updating = threading.RLock()
+        """Held while a write changes `_rows`. Without the GIL, `get` has to wait for it."""
+        # With the GIL, `get` becomes the dict's own method, because a call of a wrapper costs as
+        # much as the read.
+        get = partial(_locked_get, self._rows, self._updating)
+        self.get = get if IS_FREE_THREADED else self._rows.get  # type: ignore[method-assign, assignment]
 
     @property
     def size_bytes(self) -> int:
@@ -149,6 +154,7 @@ class MemoryEngine(Engine):
     def take_rows(self, other: MemoryEngine) -> None:
         """Take over the rows of another engine, in constant time; neither may be in use."""
         self._rows, self._value_bytes = other._rows, other._value_bytes
+        self._updating = other._updating
         self._bookkeeping, self._order = other._bookkeeping, other._order
         self._unordered, self.get = other._unordered, other.get  # type: ignore[method-assign]
         other.open()
@@ -163,7 +169,7 @@ class MemoryEngine(Engine):
         The default of 32 bytes is the header that the key-value store puts before each value.
         """
         if (written := self._in_steps) is None:
-            row = self._rows.get(key)
+            row = self.get(key)
         else:
             with self._lock:  # waits until the first step of `write_in_steps` is complete
                 row = written.get(key, self._rows.get(key))
@@ -202,7 +208,8 @@ class MemoryEngine(Engine):
             if self._unordered is not None:
                 self._unordered.update(rows)
             # Readers in other threads see this update as one step, and take None for an absent key.
-            live.update(rows)
+            with self._updating:
+                live.update(rows)
             untracked(live)  # Python 3.14 tracks every dict
             for key in absent:
                 del live[key]
@@ -298,6 +305,11 @@ class MemoryEngine(Engine):
             keys = list(self._rows)
         self._order = order = SortedList(chain.from_iterable(sorted_parts(keys)))
         return order
+
+
+def _locked_get(rows: dict[bytes, bytes | None], lock: threading.RLock, key: bytes) -> bytes | None:
+    with lock:
+        return rows.get(key)
 
 
 def estimated_bytes(values: list[bytes]) -> int:

@@ -29,7 +29,10 @@ from dengine_sm import (
     Rejected,
 )
 
-BACKENDS = ["file", "sqlite", "lmdb", *(["rocksdb"] if find_spec("dengine_sm_rocksdb") else [])]
+BACKENDS = [
+    "file",
+    *(one for one in ("sqlite", "lmdb", "rocksdb") if find_spec(f"dengine_sm_{one}")),
+]
 SEEDS = range(EFFORT)
 
 SOURCE = """

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dengine_sm._base.greenlets import stay_in
+from dengine_sm._base.threads import start_in_empty_context
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.read_set import ReadSet, has_changed
 
@@ -47,7 +48,8 @@ class IdleWatches:
         with self._lock:
             if not self._has_thread:
                 run = partial(self._run, local, os.getpid())
-                threading.Thread(target=run, name="dengine_sm watches", daemon=True).start()
+                thread = threading.Thread(target=run, name="dengine_sm watches", daemon=True)
+                start_in_empty_context(thread)
                 self._has_thread = True
             self._waiting[changed := Future[None]()] = read, commit
         commit.add_done_callback(self._wake)

@@ -18,6 +18,7 @@ from dengine_sm._backup.reader import despite_expiry
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signals import raise_interruption
+from dengine_sm._base.threads import start_in_empty_context
 from dengine_sm._connect.target import Directory
 from dengine_sm._history import source as past
 from dengine_sm._history.open import open_source
@@ -169,9 +170,10 @@ class ReadCache:
         if (loading := self._loading) is None:
             loading = Future()
             separate_loops()
-            threading.Thread(
+            thread = threading.Thread(
                 target=self._load_into, args=[loading], name="dengine_sm replica", daemon=True
-            ).start()
+            )
+            start_in_empty_context(thread)
             self._loading = loading
         loading.exception()
         self._loading = None
