@@ -46,7 +46,7 @@ _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
 
 
 class Runner(ABC):
-    """Holds the author's object. Only the machine's thread calls these methods.
+    """Holds the author's object. Only the machine's thread, or its guest, calls these methods.
 
     Args:
         cls: the author's class.
@@ -120,6 +120,14 @@ class Runner(ABC):
         """Close the machine's `sqlite3` connections."""
         for db in self._connections().values():
             db.close()
+
+    def attributes(self) -> dict[str, Any]:
+        """Return a copy of the object's attributes, with its slots; any thread may call this."""
+        found = {**getattr(machine := self.machine(), "__dict__", {})}
+        for name in self._slots:
+            with suppress(AttributeError):
+                found[name] = getattr(machine, name)
+        return found
 
     def _connections(self) -> dict[str, Connection]:
         if "sqlite3" not in sys.modules:

@@ -1,14 +1,19 @@
-"""The one thread that runs the code of a `SimpleStateMachine`, one call at a time."""
+"""The one thread that runs the code of a `SimpleStateMachine`, one call at a time.
+
+A local query is the exception: its caller runs it as a guest, while that thread has to wait.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import decimal
 import os
 import queue
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.greenlets import is_patched, stay_in
@@ -37,8 +42,11 @@ class _Current(threading.local):
     owner: Any = None
     """The worker of `connect` that has started the machine whose thread this is; else None.
 
-    Unlike the context variable `OWNER`, from which it is copied, no other thread inherits it.
+    Unlike the context variable `OWNER`, from which it is copied, no other thread inherits it. A
+    guest has it too.
     """
+    guest_of: MachineThread | None = None
+    """The machine's thread in whose place this thread runs a local query; else None."""
 
 
 current = _Current()
@@ -53,6 +61,11 @@ class MachineThread:
 
     def __init__(self, name: str) -> None:
         self._name, self._lock = name, threading.RLock()
+        self._turn, self._next = threading.RLock(), threading.RLock()
+        """The thread or a guest holds `_turn` during a call, and `_next` while it waits for that.
+
+        Python's locks are not fair: with only `_turn`, its holder could take it again and again.
+        """
         self._thread: threading.Thread | None = None
         self.is_started = False
         self.failure: BaseException | None = None
@@ -64,18 +77,15 @@ class MachineThread:
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller runs in the machine's thread."""
-        return threading.current_thread() is self._thread
+        """Whether the caller runs in the machine's thread, or is its guest."""
+        return threading.current_thread() is self._thread or current.guest_of is self
 
     def start(self) -> None:
         """Start the thread, and accept calls."""
         self._calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]
-        self._calls = queue.SimpleQueue()
+        self._calls, self._owner = queue.SimpleQueue(), OWNER.get()
         self._thread = threading.Thread(
-            target=self._serve,
-            args=[self._calls, OWNER.get()],
-            name="dengine-sm-machine",
-            daemon=True,
+            target=self._serve, args=[self._calls], name="dengine-sm-machine", daemon=True
         )
         self._thread.start()
         self.is_started = True
@@ -119,6 +129,51 @@ class MachineThread:
         self.begin(function, outcomes.put)
         return _result(outcomes.get())
 
+    def call_as_guest(self, function: Callable[[], bytes], end_s: float) -> bytes | None:
+        """Run a function in the caller's thread, while no other call of the machine runs.
+
+        The caller must not be a machine's own code. The result is None if the turn has not come by
+        the `time.monotonic` time `end_s`.
+        """
+        if self._calls.empty() and (result := self._in_turn(function, 0.0)) is not None:
+            return result
+        # The guest first waits in the queue, so that it passes no earlier call. If guests waited
+        # only for the lock, two busy ones would hand it to each other after every query.
+        reached: queue.SimpleQueue[object] = queue.SimpleQueue()
+        self.begin(lambda: None, reached.put)
+        try:
+            reached.get(timeout=_left_s(end_s))
+        except queue.Empty:
+            return None
+        return self._in_turn(function, end_s)
+
+    def _in_turn(self, function: Callable[[], bytes], end_s: float) -> bytes | None:
+        # Ctrl-C may come just after `acquire` has returned, or on entering any Python function,
+        # such as `suppress`. So both locks are always released, which fails if they are not held.
+        try:
+            current.owner, current.guest_of = self._owner, self
+            try:
+                is_next = self._next.acquire(True, end_s and _left_s(end_s))
+                has_turn = is_next and self._turn.acquire(True, end_s and _left_s(end_s))
+            finally:
+                try:  # noqa: SIM105 - see above
+                    self._next.release()
+                except RuntimeError:
+                    pass
+            return copy_context().run(self._with_own_decimals, function) if has_turn else None
+        finally:
+            try:
+                self._turn.release()
+            except RuntimeError:
+                pass
+            finally:
+                current.owner = current.guest_of = None
+
+    def _with_own_decimals(self, function: Callable[[], T]) -> T:
+        self.require_running()
+        decimal.setcontext(self._decimals)  # a guest must round as the machine's thread does
+        return function()
+
     async def run(self, function: Callable[[], T]) -> T:
         """Run a function in the machine's thread, and await its result.
 
@@ -155,12 +210,11 @@ class MachineThread:
             raise
         return _result(outcomes.get())
 
-    @staticmethod
-    def _serve(
-        calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None], owner: object
-    ) -> None:
-        pid, current.owner = os.getpid(), owner
+    def _serve(self, calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]) -> None:
+        pid, current.owner = os.getpid(), self._owner
         while call := calls.get():
+            with self._next:
+                self._turn.acquire()
             # The pid is read only under gevent, where a forked child has a copy of this thread.
             # Otherwise the kit would blame `apply` for reading the pid (DET-2).
             if is_patched():
@@ -169,8 +223,14 @@ class MachineThread:
                 outcome = call[0]()
             except BaseException as exc:
                 outcome = exc
+            self._decimals = decimal.getcontext()
+            self._turn.release()
             call[1](outcome)
             del call, outcome  # an idle thread must not keep a large chunk alive
+
+
+def _left_s(end_s: float) -> float:
+    return max(0.0, end_s - time.monotonic())
 
 
 def _result(outcome: T) -> T:

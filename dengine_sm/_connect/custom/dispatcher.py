@@ -5,18 +5,29 @@ from __future__ import annotations
 import asyncio
 import math
 import queue
+import threading
 import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
 from dengine_sm._base.loop_thread import too_late
+from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.calls.waiters import Waiter, tell
 from dengine_sm._connect.custom.router import CustomRouter
-from dengine_sm.errors import NotRunningError, ProposalOutcomeUnknown, QueryError
+from dengine_sm._simple.adapter import has_thread
+from dengine_sm._simple.local_query import answer_here
+from dengine_sm._simple.thread import current
+from dengine_sm.errors import (
+    ConfigError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    QueryError,
+)
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._reads.reads import Asked
 
@@ -25,11 +36,26 @@ W = TypeVar("W", bound=Waiter)
 _FINAL = (bytes, QueryError)
 
 
+class _Guests:
+    """The `Reader` of a custom machine. It has no storage: its queries read the node's state."""
+
+    shared, has_plugin_open = None, False
+
+    def __init__(self) -> None:
+        self.running: dict[object, None] = {}
+
+    def release(self) -> None:
+        """Do nothing."""
+
+    close = release
+
+
 class CustomDispatcher(Dispatcher):
     """Sends a custom machine's queries from the caller's thread to the node or primary worker.
 
     That direct route skips the connection's background thread. If it gives no answer, the router
-    repeats the query in the background thread.
+    repeats the query in the background thread. With `local_queries=True`, a blocking caller first
+    tries to run the query itself.
 
     Args:
         router: a router that is not started yet.
@@ -46,12 +72,16 @@ class CustomDispatcher(Dispatcher):
         self._asking: set[Waiter] = set()
         """The waiters of the queries that this process's own node has yet to answer."""
         self._max_staleness_s, self._barrier_s = max_staleness_s, -math.inf
-        super().__init__(router, None)
+        super().__init__(router, _Guests() if router.has_local_queries else None)
 
     def query(self, query: bytes) -> bytes:
         """Return the machine's answer to a query, blocking the caller until it arrives."""
         began_s, outcome = time.monotonic(), None
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
+        if self.local is not None:
+            outcome = self._query_here(query, may_be_stale, began_s)
+            if outcome is not None:
+                return self._answer_of(outcome, may_be_stale, began_s)
         route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(
             query, may_be_stale, queue.SimpleQueue
         )
@@ -59,7 +89,7 @@ class CustomDispatcher(Dispatcher):
             outcome = self._ask_primary(route, query, may_be_stale)
         elif route is not None:
             try:
-                outcome = route.get(timeout=self._limit_s)
+                outcome = route.get(timeout=max(0, began_s + self._limit_s - time.monotonic()))
             except queue.Empty:
                 raise self._too_late() from None
             finally:
@@ -88,6 +118,44 @@ class CustomDispatcher(Dispatcher):
             work = self._repeat(query, may_be_stale, began_s)
             outcome = await self.run_async(work, self.router.timeout_s, False, began_s)
         return self._answer_of(outcome, may_be_stale, began_s)
+
+    def _query_here(
+        self, query: bytes, may_be_stale: bool, began_s: float
+    ) -> bytes | QueryError | None:
+        """Run a query in the caller's thread; return None if it has to take the usual route.
+
+        That route also repairs a damaged state, and reports every failure of the node.
+        """
+        assert self.worker is not None and self.local is not None
+        running, thread, can = self.local.running, threading.get_ident(), None
+        # A thread runs one machine's call at a time. So the code of another machine runs no local
+        # query, and neither does a signal handler that has interrupted one.
+        if self.worker.own.primary or current.owner is not None or thread in running:
+            return None
+        try:
+            running[thread] = None
+            if node := self.worker.node:
+                try:
+                    can = core_of(node).reads.if_caught_up(may_be_stale)
+                except DEngineError:
+                    return None
+            if can is None:
+                work = self.router.catch_up(time.monotonic() - began_s, may_be_stale)
+                can = self.run(work, self.router.timeout_s, False, began_s)
+            if can is None or not has_thread(can.handle_query):
+                return None
+            try:
+                answer = answer_here(can.handle_query, query, began_s + self._limit_s)
+            except (Exception, SystemExit, asyncio.CancelledError) as exc:
+                raise_interruption(exc)  # a signal handler's exception is not the query's
+                if isinstance(exc, ConfigError):
+                    raise
+                return exc if isinstance(exc, QueryError) else None
+            if answer is None:
+                raise self._too_late()
+            return answer
+        finally:
+            running.pop(thread, None)
 
     def _answer_of(self, outcome: bytes | QueryError, may_be_stale: bool, began_s: float) -> bytes:
         """Return a query's answer, or raise its error.
@@ -162,7 +230,8 @@ class CustomDispatcher(Dispatcher):
         return self.for_caller(too_late(self.router.timeout_s, False))
 
     def _has_direct_calls(self) -> bool:
-        return bool(self._asking) or super()._has_direct_calls()
+        has_queries = self._asking or (self.local and self.local.running)
+        return bool(has_queries) or super()._has_direct_calls()
 
     def close(self) -> None:
         """Close as a `Dispatcher` does, and end the queries that still wait."""

@@ -19,6 +19,7 @@ from dengine_sm._connect.primary.machine_part import Sockets
 from dengine_sm._connect.target import Directory
 from dengine_sm._loader.load import ON
 from dengine_sm._loader.source import MachineSource, format_of
+from dengine_sm._simple.adapter import has_thread
 from dengine_sm._simple.boundary import adapted, adapter_of
 from dengine_sm._simple.plain import is_plain
 from dengine_sm._traits import traits_of
@@ -46,6 +47,8 @@ class CustomMachine:
     format: str
     same_commands_as: tuple[str, ...]
     needs_serve: bool
+    has_thread: bool
+    """Whether one thread runs the machine's queries and all its other calls, one at a time."""
 
     def describe(self) -> Description:
         """Describe the machine for the election, with name and version from `snapshot_format`."""
@@ -63,11 +66,17 @@ class CustomMachine:
 
     def connection(self, settings: Settings, *, is_async: bool) -> object:
         """Return a connection whose calls are bytes."""
+        if settings.local_queries and not self.has_thread:
+            raise ConfigError(
+                f"local_queries: {self.cls.__name__} implements handle_query or the whole contract "
+                "itself, expected a Machine or a class with apply, query, save and load; remove "
+                "local_queries=True"
+            )
         kind = AsyncCustomConnection if is_async else CustomConnection
         return kind(Opener(self, settings), settings.timeout_s, settings.probe_s)
 
     def reader(self, *args: object, **kwargs: object) -> None:
-        """Return nothing, because the node answers all queries."""
+        """Return nothing, because only the node has a custom machine's state."""
 
     def dispatcher(
         self, settings: Settings, client: Client, worker: WorkerState | None, local: object
@@ -81,7 +90,8 @@ class CustomMachine:
         election = None
         if worker is not None:
             election = ElectionLoop(worker, self, settings.service_context(worker.directory))
-        router = CustomRouter(CustomSender(client, election, self.format, self.same_commands_as))
+        sender = CustomSender(client, election, self.format, self.same_commands_as)
+        router = CustomRouter(sender, bool(settings.local_queries))
         # Stale queries are only for a shared log. With an embedded log they would save nothing, and
         # of several servers, the next one that is asked may lag behind.
         is_shared = worker is not None and not worker.directory.has_own_log
@@ -156,9 +166,11 @@ def find_custom(machine: str | type[Any], config: NodeConfig) -> CustomMachine:
     same = tuple(attribute(sample, "same_commands_as") or ())
     declared = attribute(sample, "needs_serve")  # a method of that name is the author's own
     needs_serve = bool(declared) and not callable(declared)
-    return CustomMachine(
-        class_of(sample), section, as_declared(format_of(sample)), same, needs_serve
+    format, is_serial = (
+        as_declared(format_of(sample)),
+        has_thread(attribute(sample, "handle_query")),
     )
+    return CustomMachine(class_of(sample), section, format, same, needs_serve, is_serial)
 
 
 def _sample(machine: str | type[Any], section: StateMachineSection, config: NodeConfig) -> Any:

@@ -5,23 +5,27 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from dengine_sm._capabilities import Capabilities
 from dengine_sm._connect.calls.errors import as_from_server, closed
 from dengine_sm._connect.calls.router import Router
 from dengine_sm._connect.custom.sender import CustomSender
 from dengine_sm._connect.election.fingerprint import FORMAT, CodeFingerprint
 from dengine_sm._connect.election.rules import Happened
+from dengine_sm._simple.adapter import has_thread
+from dengine_sm._simple.local_query import refuse_bound
 from dengine_sm.client.watch import wait_for_other
 from dengine_sm.errors import ClientError, DEngineError, QueryError
 from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
 from dengine_sm.node._reads.reads import consistency_for
 
 
 class CustomRouter(Router):
     """A `Router` for queries that are bytes."""
 
-    def __init__(self, sender: CustomSender) -> None:
+    def __init__(self, sender: CustomSender, has_local_queries: bool) -> None:
         super().__init__(sender)
-        self._sender = sender
+        self._sender, self.has_local_queries = sender, has_local_queries
         self.asked_primary: CodeFingerprint | None = None
         """The code of the primary worker to which this router last forwarded a query.
 
@@ -48,6 +52,28 @@ class CustomRouter(Router):
                 return status | {"ready": False, "problem": str(exc)}
             self._accepting_primary = primary
         return status
+
+    async def wait_ready(self) -> None:
+        """Return when there is a node; refuse local queries that its machine cannot answer."""
+        await super().wait_ready()
+        if self.has_local_queries and (node := self.worker and self.worker.node):
+            can = core_of(node).manager.can
+            if can is not None and has_thread(can.handle_query):
+                refuse_bound(can.handle_query)
+
+    async def catch_up(self, spent_s: float, may_be_stale: bool) -> Capabilities | None:
+        """Wait for a node, and return its machine once that is fresh enough for a local query.
+
+        The result is None if another worker runs the node.
+        """
+
+        async def ask(node: Node | None) -> Capabilities | None:
+            try:
+                return None if node is None else await core_of(node).reads.catch_up(may_be_stale)
+            except DEngineError as exc:
+                raise as_from_server(exc, writes=False) from exc
+
+        return await self.retry(ask, spent_s=spent_s)
 
     async def query(self, query: bytes, spent_s: float, may_be_stale: bool) -> bytes:
         """Wait for a node, and have it answer a query that has used `spent_s` of its timeout."""

@@ -245,6 +245,18 @@ class Reads:
     def _has_gone_back(self) -> bool:
         return self._applier.applied.index < self._applier.reopened_before
 
+    async def catch_up(self, may_be_stale: bool) -> Capabilities:
+        """Wait as `run_queries` does before it reads, and return the machine for a local query."""
+        if not may_be_stale or self._has_gone_back():
+            await self.barrier()
+        await self._reach_synced()
+        return self._running()
+
+    def if_caught_up(self, may_be_stale: bool) -> Capabilities | None:
+        """Return the machine for a local query that need not wait; any thread may call this."""
+        can = self._running()
+        return can if (not self._has_gone_back() if may_be_stale else self.is_current()) else None
+
     def begin_query(self, asked: Asked) -> None:
         """Begin a custom machine's query from any thread; `asked.reply` gets the outcome.
 

@@ -130,7 +130,7 @@ def test_refuses_a_machine_that_does_not_fit(installed, data, machine, section, 
 
 
 def test_refuses_by_name_what_only_a_machine_has(data):
-    options = {"readonly": True, "at": 0, "local_queries": True}
+    options = {"readonly": True, "at": 0}
     for name, value in options.items():
         with pytest.raises(ConfigError, match=f"{name}: only for a Machine"):
             connect(Sum, data, **{name: value})

@@ -1,0 +1,103 @@
+"""Runs the query of a four-method machine in its caller's thread, for `local_queries=True`.
+
+A `sqlite3` connection works only in the thread that has opened it, unless it was opened with
+`check_same_thread=False`. A machine that has such a *bound* connection gets no local queries.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from functools import partial
+from typing import Any
+
+from dengine_sm._simple.runner import Runner
+from dengine_sm.errors import ConfigError, QueryError
+
+_SQLITE_SAYS = "SQLite objects created in a thread"
+
+
+def answer_here(handle_query: Any, query: bytes, end_s: float) -> bytes | None:
+    """Return a machine's answer; None if the machine is busy until the monotonic time `end_s`.
+
+    `has_thread(handle_query)` must be true.
+
+    Raises:
+        ConfigError: the machine has a bound connection.
+    """
+    runner: Runner = handle_query.__self__.runner
+    return runner.thread.call_as_guest(partial(_answer, runner, query), end_s)
+
+
+def refuse_bound(handle_query: Any) -> None:
+    """Raise `ConfigError` if a machine has a bound connection; call this outside its thread."""
+    runner: Runner = handle_query.__self__.runner
+    if names := _bound_among(_connections_among(runner.attributes())):
+        raise _refusal(runner, names[0])
+
+
+def _answer(runner: Runner, query: bytes) -> bytes:
+    # Each query checks anew, because `apply` or `load` may have opened a connection.
+    known = _connections_among(before := runner.attributes())
+    if known and (names := _bound_among(known)):
+        raise _refusal(runner, names[0])
+    try:
+        return runner.answer(query)
+    except QueryError as exc:
+        if _SQLITE_SAYS in str(exc):  # the connection is inside another object
+            raise _refusal(runner, "query") from exc.__cause__
+        raise
+    finally:
+        if "sqlite3" in sys.modules and (found := _connections_among(runner.attributes())) != known:
+            _undo_bound(runner, found, before)
+
+
+def _undo_bound(runner: Runner, connections: dict[str, Any], before: dict[str, Any]) -> None:
+    """Take back any bound connection that a query has opened, and then raise `ConfigError`.
+
+    A machine may open its connection at the first use. If that stayed bound to a guest's thread,
+    the next `apply` would raise, and stop the node. `before` has the attributes before the query.
+    """
+    names: list[str] = []
+    other = threading.Thread(target=lambda: names.extend(_bound_among(connections)))
+    other.start()
+    other.join()
+    for name in names:
+        connections[name].close()
+        if name in before:
+            setattr(runner.machine(), name, before[name])
+        else:
+            delattr(runner.machine(), name)
+    if names:
+        raise _refusal(runner, names[0])
+
+
+def _connections_among(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return the connection of each attribute that is a connection or a cursor."""
+    found = {}
+    sqlite3: Any = sys.modules.get("sqlite3")
+    if hasattr(sqlite3, "Cursor"):  # it has none yet while another thread imports it
+        kinds = sqlite3.Connection, sqlite3.Cursor
+        for name, value in attributes.items():
+            if isinstance(value, kinds):
+                found[name] = value.connection if isinstance(value, sqlite3.Cursor) else value
+    return found
+
+
+def _bound_among(connections: dict[str, Any]) -> list[str]:
+    """Return the names of the connections that refuse the calling thread."""
+    names = []
+    for name, db in connections.items():
+        try:
+            db.getlimit(0)  # no attribute tells `check_same_thread`, but every method checks it
+        except db.ProgrammingError as exc:
+            if _SQLITE_SAYS in str(exc):  # otherwise the connection is closed
+                names.append(name)
+    return names
+
+
+def _refusal(runner: Runner, name: str) -> ConfigError:
+    return ConfigError(
+        f"local_queries: {runner.cls.__name__}.{name} uses a sqlite3 connection that works only in "
+        "one thread; open it with check_same_thread=False, or remove local_queries=True"
+    )

@@ -1,0 +1,646 @@
+"""`local_queries=True` for a custom machine."""
+
+import asyncio
+import decimal
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cached_property
+
+import attrs
+import pytest
+from connect.custom_connections import configured
+from connect.custom_connections import data as data
+from connect.custom_connections import opened as opened
+from connect.custom_connections import where as where
+from connect.election_clock import worker_state
+from support.lines import Lines
+from support.polling import until
+from support.sums import Sum
+from support.urls import url as url
+
+from dengine_sm import (
+    ClientError,
+    CommitLogError,
+    ConfigError,
+    CorruptionError,
+    DEngineError,
+    QueryError,
+    Rejected,
+    connect,
+    connect_async,
+)
+from dengine_sm._connect.calls.self_calls import SelfCallError
+from dengine_sm._simple import thread
+from dengine_sm.config import SnapshotSection
+from dengine_sm.node._internal import core_of
+
+LOCAL = {"local_queries": True}
+
+
+class Traced(Sum):
+    """It answers `here` with its total and its thread."""
+
+    def query(self, query):
+        return here(self.total) if query == b"here" else super().query(query)
+
+
+def here(total):
+    return b"%d in %d" % (total, threading.get_ident())
+
+
+@pytest.fixture
+def hooked():
+    """A machine whose call `hook` runs the test's function, which by default waits for `gate`."""
+
+    class Hooked(Traced):
+        entered, gate, closed = threading.Event(), threading.Event(), threading.Event()
+
+        def hook(self):
+            self.entered.set()
+            assert self.gate.wait(60)
+
+        def apply(self, command):
+            return self.hook() if command == b"hook" else super().apply(command)
+
+        def query(self, query):
+            return self.hook() or here(self.total) if query == b"hook" else super().query(query)
+
+        def close(self):
+            self.closed.set()
+
+    yield Hooked
+    Hooked.gate.set()
+
+
+def core(connection):
+    return core_of(worker_state(connection).node)
+
+
+def waits_for_its_turn(machine):
+    return not machine._next.acquire(blocking=False) or machine._next.release()
+
+
+@contextmanager
+def handling(handler):
+    earlier = signal.signal(signal.SIGUSR1, lambda number, frame: handler())
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGUSR1, earlier)
+
+
+def interrupt(_):
+    signal.raise_signal(signal.SIGUSR1)
+
+
+# Where a query runs, and what it sees
+
+
+def test_even_the_first_query_runs_in_the_callers_thread(where):
+    one = connect(Traced, where, **LOCAL)
+    try:
+        for total in range(3):
+            assert one.query(b"here") == here(total)
+            one.execute(b"add 1")
+    finally:
+        one.close()
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [(None, True), (False, True), (True, True), (True, None)]
+)
+def test_only_the_connection_that_runs_the_node_has_local_queries(data, opened, first, second):
+    primary, standby = (opened(Traced, data, local_queries=one) for one in (first, second))
+    standby.execute(b"add 1")
+
+    assert (primary.query(b"here") == here(1)) is bool(first)
+    assert standby.query(b"here") != here(1)
+    primary.close()
+    assert (standby.query(b"total"), standby.query(b"here") == here(1)) == (b"1", bool(second))
+
+
+async def test_an_awaited_query_does_not_block_its_event_loop(data):
+    async with connect_async(Traced, data, **LOCAL) as one:
+        assert await one.execute(b"add 1") == await one.query(b"total")
+        assert await one.query(b"here") != here(1)
+
+
+def test_a_watch_follows_the_commands(data, opened):
+    one = opened(Traced, data, **LOCAL)
+    totals = one.watch(b"total")
+
+    assert [next(totals), one.execute(b"add 1"), next(totals)] == [b"0", b"1", b"1"]
+
+
+def test_a_query_waits_for_a_command_that_is_synced(data, opened):
+    one = opened(Traced, data, **LOCAL)
+    applier, held = core(one).applier, core(one).manager.applying
+    one.execute(b"add 0")
+    one._dispatcher().run(held.acquire())
+    with ThreadPoolExecutor() as pool:
+        pool.submit(one.execute, b"add 1")
+        until(lambda: not core(one).reads.is_current())
+        asked = pool.submit(lambda: one.query(b"here") == here(1))
+        until(lambda: applier._waiters or asked.done())
+        one._dispatcher().call_soon(held.release)
+
+    assert asked.result()
+
+
+@pytest.mark.slow
+def test_a_query_sees_the_command_of_another_host(url, opened, monkeypatch, tmp_path):
+    writer = opened(Traced, url)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "another host"))
+    reader = opened(Traced, url, **LOCAL)
+
+    for total in range(1, 20):
+        writer.execute(b"add 1")
+        assert reader.query(b"here") == here(total)
+
+
+@pytest.mark.slow
+def test_a_query_needs_no_barrier_until_the_bound(url, opened, monkeypatch):
+    async def refuse():
+        raise CommitLogError("the cable is cut", is_lasting=True)
+
+    one = opened(Traced, url, max_staleness_s=600, **LOCAL)
+    assert one.query(b"here") == here(0)
+    monkeypatch.setattr(core(one).log, "read_barrier", refuse)
+
+    one.execute(b"add 1")
+    assert one.query(b"here") == here(1)
+    one._dispatcher()._barrier_s -= 600
+    for _ in range(2):  # a failure does not renew the bound
+        with pytest.raises(ClientError, match="the cable is cut"):
+            one.query(b"here")
+
+
+def test_a_query_has_the_callers_variables_and_the_machines_decimals(data, opened):
+    request = ContextVar("request")
+
+    class Thirds(Sum):
+        def __init__(self):
+            self.total = 0
+            decimal.setcontext(decimal.Context(prec=3))
+
+        def query(self, query):
+            answer = f"{request.get()} {decimal.Decimal(1) / 3} {self.directory.name}"
+            request.set("changed")
+            return answer.encode()
+
+    one = opened(Thirds, data, **LOCAL)
+    request.set("mine")
+    with decimal.localcontext(prec=5):
+        assert one.query(b"") == b"mine 0.333 files"
+        assert (request.get(), decimal.getcontext().prec) == ("mine", 5)
+
+
+# Taking turns
+
+
+@pytest.mark.slow
+def test_no_two_calls_overlap_and_none_starves(where, opened):
+    overlaps, seen, is_done = [], set(), threading.Event()
+
+    class Alone(Traced):
+        def __init__(self):
+            self.total, self._inside = 0, threading.Lock()
+
+    def alone(method):
+        def call(self, *args):
+            if not self._inside.acquire(blocking=False):
+                return overlaps.append(method.__name__)
+            try:
+                seen.add(method.__name__)
+                time.sleep(0.0002)
+                return method(self, *args)
+            finally:
+                self._inside.release()
+
+        return call
+
+    for name in ("apply", "query", "save", "load"):
+        setattr(Alone, name, alone(getattr(Traced, name)))
+    if not isinstance(where, str):
+        where = attrs.evolve(configured(where), snapshot=SnapshotSection(min_log_bytes=200))
+    primary, standby = opened(Alone, where, **LOCAL), opened(Alone, where)
+    counts = [0] * 7
+
+    def flood(number):
+        while not is_done.is_set():
+            if number < 3:
+                known = sum(counts[3:5])
+                answer = primary.query(b"here")
+                total = int(answer.split()[0])
+                assert answer == here(total) and total >= known
+            elif number < 5:
+                (primary, standby)[number % 2].execute(b"add 1")
+            else:
+                standby.query(b"total")
+            counts[number] += 1
+
+    with ThreadPoolExecutor(7) as pool:
+        floods = [pool.submit(flood, number) for number in range(7)]
+        try:
+            until(lambda: min(counts) > 30 or any(one.done() for one in floods))
+            primary._dispatcher().run(worker_state(primary).node.take_snapshot())
+        finally:
+            is_done.set()
+
+    assert [one.result() for one in floods] == [None] * 7
+    assert (overlaps, seen) == ([], {"apply", "query", "save", "load"})
+
+
+def test_a_waiting_call_comes_before_the_next_query_of_a_busy_caller():
+    machine, order = thread.MachineThread("Busy"), []
+    machine.start()
+    machine.call(lambda: None)
+
+    def first():
+        machine.begin(lambda: order.append("command"), lambda _: None)
+        until(lambda: waits_for_its_turn(machine))
+        return b""
+
+    machine.call_as_guest(first, time.monotonic() + 60)
+    machine.call_as_guest(lambda: order.append("query") or b"", time.monotonic() + 60)
+    machine.stop(lambda: None)
+
+    assert order == ["command", "query"]
+
+
+@pytest.mark.parametrize("blocker", ["execute", "query"])
+def test_the_timeout_limits_only_the_wait_for_a_turn(data, hooked, opened, blocker):
+    one = opened(hooked, data, **LOCAL)
+    with ThreadPoolExecutor() as pool:
+        blocked = pool.submit(getattr(one, blocker), b"hook")
+        assert hooked.entered.wait(60)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(one._dispatcher(), "_limit_s", 0.01)
+            patch.setattr(core(one).reads, "is_current", lambda: True)
+            with pytest.raises(ClientError, match="no result within") as raised:
+                one.query(b"here")
+        hooked.gate.set()
+
+    assert (raised.value.code, blocked.exception()) == ("DEADLINE_EXCEEDED", None)
+    one._dispatcher()._limit_s, hooked.hook = 0.01, lambda _: time.sleep(0.02)
+    assert one.query(b"hook") == here(0)
+
+
+@pytest.mark.parametrize("patience_s", [60, 0])
+def test_closing_waits_for_a_query(data, hooked, opened, monkeypatch, patience_s):
+    monkeypatch.setattr("dengine_sm._connect.calls.dispatcher.FINISH_S", patience_s)
+    one, standby = opened(hooked, data, **LOCAL), opened(hooked, data, **LOCAL)
+    one.execute(b"add 1")
+    hooked.closed.clear()
+    machine = core(one).manager.machine.runner.thread
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(lambda: one.query(b"hook") == here(1))
+        assert hooked.entered.wait(60)
+        waiting = pool.submit(one.query, b"total")
+        until(lambda: waits_for_its_turn(machine))
+        pool.submit(one.close)
+        until(lambda: one._opener._closing)
+        if not patience_s:
+            until(lambda: not machine._calls.empty())  # the stop has reached the machine
+        assert not hooked.closed.is_set()
+        hooked.gate.set()
+
+    assert running.result()
+    if patience_s or waiting.exception() is None:
+        assert waiting.result() == b"1"
+    else:
+        assert waiting.exception().code == "CLOSED"
+    assert standby.query(b"here") == here(1)
+
+
+# Errors
+
+
+def _raise(error):
+    raise error
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        lambda _: {}["key"],
+        lambda _: _raise(Rejected("no")),
+        lambda _: _raise(QueryError("no")),
+        lambda _: _raise(ConfigError("no")),
+        lambda _: _raise(asyncio.CancelledError()),
+        lambda _: next(iter(())),
+        lambda _: sys.exit(3),
+        lambda _: "text",
+        lambda machine: machine.entry,
+    ],
+)
+def test_a_query_fails_as_in_the_machines_thread(tmp_path, hooked, opened, fault):
+    hooked.hook, errors = fault, []
+    for is_local in (True, False):
+        one = opened(hooked, tmp_path / str(is_local), local_queries=is_local)
+        with pytest.raises(DEngineError) as raised:
+            one.query(b"hook")
+        errors.append((type(raised.value), str(raised.value)))
+        assert one.execute(b"add 1") == one.query(b"total")
+
+    assert errors[0] == errors[1]
+
+
+def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, hooked, opened):
+    one = opened(hooked, data, **LOCAL)
+    one.execute(b"add 3")
+    damaged = core(one).manager.machine.author
+    hooked.hook = lambda self: _raise(CorruptionError("a bad page")) if self is damaged else b"new"
+
+    assert (one.query(b"hook"), one.query(b"here")) == (b"new", here(3))
+
+
+def test_half_a_command_is_never_read(data, hooked, opened):
+    def fail(self):
+        self.total = 99
+        raise ValueError("halfway")
+
+    one, hooked.hook = opened(hooked, data, timeout_s=0.2, **LOCAL), fail
+    machine = core(one).manager.machine.runner.thread
+    with pytest.raises(ClientError):
+        one.execute(b"hook")
+
+    with pytest.raises(DEngineError):
+        one.query(b"total")
+    with pytest.raises(DEngineError, match=r"has failed|is stopped"):
+        machine.call_as_guest(bytes, time.monotonic() + 60)
+
+
+@pytest.mark.parametrize("outer", ["query", "execute"])
+@pytest.mark.parametrize("inner", ["query", "execute"])
+def test_a_machine_cannot_call_its_own_connection(data, hooked, opened, outer, inner):
+    def call_back(_):
+        with pytest.raises(SelfCallError):
+            getattr(one, inner)(b"total")
+        return b"refused"
+
+    one, hooked.hook = opened(hooked, data, **LOCAL), call_back
+
+    assert getattr(one, outer)(b"hook") == b"refused"
+    assert one.execute(b"add 1") == one.query(b"total")
+
+
+def test_a_query_may_ask_another_machine(tmp_path, hooked, opened):
+    def ask(_):
+        answer = other.query(b"total")
+        with pytest.raises(SelfCallError):
+            one.query(b"total")
+        return answer
+
+    one, other = opened(hooked, tmp_path / "a", **LOCAL), opened(Traced, tmp_path / "b", **LOCAL)
+    hooked.hook = ask
+
+    assert other.execute(b"add 4") == one.query(b"hook")
+
+
+# Signals, forks and greenlets
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError, SystemExit])
+def test_a_signal_handlers_exception_reaches_the_caller(data, hooked, opened, error):
+    one, hooked.hook = opened(hooked, data, **LOCAL), interrupt
+
+    with handling(lambda: _raise(error())), pytest.raises(error):
+        one.query(b"hook")
+
+    assert (one.execute(b"add 1"), one.query(b"here")) == (b"1", here(1))
+
+
+def test_ctrl_c_at_any_point_leaves_no_lock_held(data, opened):
+    def profile(frame, event, argument):
+        nonlocal countdown
+        if event in ("call", "c_return") and (countdown := countdown - 1) == 0:
+            raise KeyboardInterrupt  # these are the points at which Python runs signal handlers
+
+    one, point, countdown = opened(Traced, data, **LOCAL), 0, 0
+    while countdown <= 0:
+        countdown = point = point + 1
+        until(core(one).reads.is_current)
+        with suppress(KeyboardInterrupt):
+            sys.setprofile(profile)
+            try:
+                one.query(b"total")
+            finally:
+                sys.setprofile(None)
+
+        assert not one._dispatcher().local.running
+        assert (one.execute(b"add 0"), one.query(b"here")) == (b"0", here(0))
+    assert point > 20
+
+
+def test_a_signal_handler_may_close_the_connection(data, hooked, opened):
+    one, hooked.hook = opened(hooked, data, **LOCAL), interrupt
+    one.execute(b"add 1")
+
+    with handling(one.close):
+        assert one.query(b"hook") == here(1)
+
+    until(lambda: not one._opener._closing)
+    assert opened(hooked, data, **LOCAL).query(b"here") == here(1)
+
+
+_PROGRAM = """
+import os, threading, time
+from dengine_sm import connect
+%s
+entered, gate = threading.Event(), threading.Event()
+
+class Count:
+    snapshot_format = "count/1"
+    def __init__(self): self.count = 0
+    def apply(self, command):
+        self.count += 0.5
+        time.sleep(0.001)
+        self.count += 0.5
+    def query(self, query):
+        if query:
+            entered.set()
+            gate.wait()
+        time.sleep(0.001)
+        return f"{self.count} {threading.get_ident()}".encode()
+    def save(self, path): path.write_text(str(self.count))
+    def load(self, path): self.count = float(path.read_text())
+
+def work():
+    count.execute(b"+")
+    total, thread = count.query(b"").split()
+    results.append(total.endswith(b".0") and int(thread) == threading.get_ident())
+
+with connect(Count, "data/", local_queries=True) as count:
+    results, threads = [], [threading.Thread(target=work) for _ in range(8)]
+    for call in [one.start for one in threads] + [one.join for one in threads]:
+        call()
+    print(results.count(True), flush=True)
+    %s
+"""
+_PATCH = "from gevent import monkey; monkey.patch_all(ssl=False)"
+_FORK = """threading.Thread(target=count.query, args=[b"wait"]).start()
+    entered.wait()
+    reading, writing = os.pipe()
+    if not (child := os.fork()):
+        os.write(writing, b".")
+        print(count.query(b"").split()[0].decode(), flush=True)
+        os._exit(0)
+    os.read(reading, 1)
+    gate.set()
+    os.waitpid(child, 0)"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("program", "expected"),
+    [
+        (_PATCH + _PROGRAM % ("", ""), "8\n"),
+        (_PROGRAM % ("", _FORK), "8\n8.0\n"),
+    ],
+    ids=["gevent", "a fork during a query"],
+)
+def test_in_other_surroundings(tmp_path, program, expected):
+    (tmp_path / "main.py").write_text(program)
+    variables = os.environ | {"PYTHONWARNINGS": "ignore"}
+
+    done = subprocess.run(
+        [sys.executable, "main.py"], cwd=tmp_path, env=variables, capture_output=True, timeout=100
+    )
+
+    assert (done.stdout.decode(), done.returncode) == (expected, 0), done.stderr.decode()
+
+
+# Refusals
+
+
+def test_refuses_a_machine_that_has_no_thread(data):
+    class OwnHandler(Sum):
+        def handle_query(self, query):
+            return super().handle_query(query)
+
+    for machine in (Lines, OwnHandler):
+        for function in (connect, connect_async):
+            with pytest.raises(ConfigError, match=f"local_queries: {machine.__name__} implements"):
+                function(machine, data, **LOCAL)
+    with pytest.raises(ConfigError, match="local_queries: expected a directory or a URL"):
+        connect(Sum, "127.0.0.1:1", **LOCAL)
+    assert not data.exists()
+
+
+class _OwnConnection(sqlite3.Connection):
+    pass
+
+
+class Slotted:
+    __slots__ = ("db", "unset")
+    snapshot_format = "slotted/1"
+
+    def __init__(self):
+        self.db = sqlite3.connect(":memory:", factory=_OwnConnection)
+
+    def apply(self, command):
+        return b"applied"
+
+    def query(self, query):
+        return b""
+
+    def save(self, path):
+        path.touch()
+
+    def load(self, path):
+        pass
+
+
+def refused(name):
+    remedy = "open it with check_same_thread=False, or remove local_queries=True"
+    return pytest.raises(ConfigError, match=f"local_queries: {name} uses a sqlite3 .*; {remedy}")
+
+
+def test_a_connection_that_is_bound_to_its_thread_is_refused_at_the_start(data, opened):
+    one = connect(Slotted, data, **LOCAL)
+
+    for call in (one.serve, one.__enter__, lambda: one.query(b"")):
+        with refused("Slotted.db"):
+            call()
+    one.close()
+
+    assert opened(Slotted, data).execute(b"a") == b"applied"
+
+
+@pytest.mark.parametrize(
+    ("wrap", "name"),
+    [(lambda db: db, "later"), (sqlite3.Connection.cursor, "later"), (lambda db: [db], "query")],
+    ids=["connection", "cursor", "nested"],
+)
+def test_a_connection_that_a_command_opens_is_refused_by_queries(data, hooked, opened, wrap, name):
+    class Later(hooked):
+        def apply(self, command):
+            if command == b"open":
+                db = sqlite3.connect(":memory:")
+                self.later, self._use, self._close = wrap(db), db.cursor, db.close
+            return super().apply(command)
+
+        def hook(self):
+            self._use()
+
+        def close(self):
+            getattr(self, "_close", int)()
+
+    one = opened(Later, data, **LOCAL)
+    one.execute(b"open")
+
+    with refused(f"Later.{name}"):
+        one.query(b"hook")
+    assert one.execute(b"add 1") == opened(Later, data).query(b"total")
+
+
+@pytest.mark.parametrize("name", ["cached", "_db"])
+def test_a_connection_that_a_query_opens_does_not_stop_the_node(data, opened, name):
+    class Lazy(Sum):
+        def __init__(self):
+            self.total, self._db = 0, None
+
+        @cached_property
+        def cached(self):
+            return sqlite3.connect(":memory:")
+
+        def db(self):
+            if name == "cached":
+                return self.cached
+            self._db = self._db or sqlite3.connect(":memory:")
+            return self._db
+
+        def apply(self, command):
+            return b"%d" % self.db().execute("SELECT 1").fetchone()
+
+        query = apply
+
+    one = opened(Lazy, data, **LOCAL)
+
+    with refused(f"Lazy.{name}"):
+        one.query(b"")
+    assert one.execute(b"a") == b"1"
+
+
+def test_a_connection_for_any_thread_is_rolled_back_after_a_query(data, opened):
+    class Shared(Sum):
+        def __init__(self):
+            self.total, self.db = 0, sqlite3.connect(":memory:", check_same_thread=False)
+            self.db.execute("CREATE TABLE t (a)")
+
+        def query(self, query):
+            self._cursor = self.db.execute("INSERT INTO t VALUES (1)")
+            return here(*self.db.execute("SELECT count(*) FROM t").fetchone())
+
+    one = opened(Shared, data, **LOCAL)
+
+    assert [one.query(b""), one.execute(b"add 1"), one.query(b"")] == [here(1), b"1", here(1)]
