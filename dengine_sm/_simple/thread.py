@@ -52,6 +52,21 @@ class _Current(threading.local):
 current = _Current()
 
 
+def _separate_greenlets() -> None:
+    """Give each greenlet its own `current`, if gevent has patched `threading` since the import.
+
+    All greenlets would otherwise count as the machine's thread, as under `gunicorn --preload`.
+    """
+    if not isinstance(current, threading.local) and _Current.owner is None:
+        own = threading.local()
+        for name in _Current.__annotations__:
+            setattr(_Current, name, _stored_in(own, name))
+
+
+def _stored_in(own: threading.local, name: str) -> property:
+    return property(lambda _: getattr(own, name, None), lambda _, one: setattr(own, name, one))
+
+
 class MachineThread:
     """Runs functions in order. Unlike an executor, it still works while the process exits.
 
@@ -82,6 +97,7 @@ class MachineThread:
 
     def start(self) -> None:
         """Start the thread, and accept calls."""
+        _separate_greenlets()
         self._calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]
         self._calls, self._owner = queue.SimpleQueue(), OWNER.get()
         self._thread = threading.Thread(

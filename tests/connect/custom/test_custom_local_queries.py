@@ -504,9 +504,10 @@ _FORK = """threading.Thread(target=count.query, args=[b"wait"]).start()
     ("program", "expected"),
     [
         (_PATCH + _PROGRAM % ("", ""), "8\n"),
+        (_PROGRAM % (_PATCH, ""), "8\n"),
         (_PROGRAM % ("", _FORK), "8\n8.0\n"),
     ],
-    ids=["gevent", "a fork during a query"],
+    ids=["gevent", "gevent after the import", "a fork during a query"],
 )
 def test_in_other_surroundings(tmp_path, program, expected):
     (tmp_path / "main.py").write_text(program)
