@@ -1,7 +1,7 @@
 """A custom state machine through `connect`, against PySyncObj and against bare round trips.
 
     python -m benchmarks custom
-    python -m benchmarks.custom [--parts one queries stale three start] [--logs etcd] [--keys 10000]
+    python -m benchmarks.custom [--parts one queries local stale three start] [--logs etcd]
 
 The machine is a dict, and a command sets one of its keys to 100 bytes. Every node has a process of
 its own. Needs the `bench` extra; `stale` and `three` need the programs of the logs' servers.
@@ -16,7 +16,7 @@ from pathlib import Path
 from benchmarks.custom_machine import (
     KEYS,
 )
-from benchmarks.custom_queries import compare_processes, compare_stale
+from benchmarks.custom_queries import compare_local, compare_processes, compare_stale
 from benchmarks.custom_start import report_start
 from benchmarks.custom_writes import compare_writes
 from benchmarks.measure import (
@@ -25,7 +25,7 @@ from benchmarks.measure import (
 )
 
 ROUND_S, STATE_MB = 1.0, 200
-_PARTS = ("one", "queries", "stale", "three", "start")
+_PARTS = ("one", "queries", "local", "stale", "three", "start")
 _LOGS = ("etcd", "postgres", "nats")
 
 
@@ -44,6 +44,8 @@ def run(
         compare_writes(root, (), keys, round_s, rounds)
     if "queries" in parts:
         compare_processes(root, keys, round_s, rounds)
+    if "local" in parts:
+        compare_local(root, keys, round_s, rounds)
     if "stale" in parts:
         compare_stale(root, keys, round_s, rounds)
     if "three" in parts:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from benchmarks.custom_machine import (
     VALUE,
+    Store,
     in_threads,
     serve_ours,
 )
@@ -20,6 +21,7 @@ from benchmarks.measure import (
     process,
     processes,
 )
+from dengine_sm import connect
 
 
 def _serve_echo(pipe: Pipe) -> None:
@@ -56,6 +58,23 @@ def compare_processes(root: Path, keys: int, round_s: float, rounds: int) -> Non
             )
             compare(f"{title} {name}", *rates, f"a round trip to a {other}", rounds)
     asked.put(b"")
+
+
+def compare_local(root: Path, keys: int, round_s: float, rounds: int) -> None:
+    """Compare queries with `local_queries=True` with those that the machine's thread answers."""
+    workers = [(root, _serve_queries, f"{root}/local-{one}", keys, one) for one in (True, False)]
+    with processes(workers) as pipes:
+        local, usual = (partial(ask, [one], [round_s]) for one in pipes)
+        title = f"custom, {keys} keys: local query"
+        compare(title, local, usual, "queries in the machine's thread", rounds)
+
+
+def _serve_queries(pipe: Pipe, where: str, keys: int, local_queries: bool) -> None:
+    with connect(Store, where, local_queries=local_queries) as store:
+        store.execute(b"=%d" % keys)
+        pipe.send(None)
+        while round_s := pipe.recv():
+            pipe.send(in_threads(lambda _: store.query(b"k7"), 1, round_s))
 
 
 def compare_stale(root: Path, keys: int, round_s: float, rounds: int) -> None:
