@@ -1,7 +1,8 @@
 -- The format postgres-log/1. {s} stands for the schema of one log.
 
 CREATE TABLE {s}.log (format text, identity text, created_s bigint, manifest bytea, version bigint);
-INSERT INTO {s}.log VALUES ('postgres-log/1', gen_random_uuid(), extract(epoch FROM now()), '', 0);
+INSERT INTO {s}.log
+  VALUES ('postgres-log/1', gen_random_uuid(), floor(extract(epoch FROM now())), '', 0);
 
 -- The oldest row only holds its place, so that the end of the log is always known.
 CREATE TABLE {s}.records (at bigint PRIMARY KEY, key bigint, kind text, data bytea, stored_ms bigint);
