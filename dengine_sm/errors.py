@@ -56,6 +56,20 @@ class NotRunningError(DEngineError):
     """The machine or node is stopped; nothing was read or changed."""
 
 
+class BatchError(DEngineError):
+    """Commands of `execute_many` have failed, or its input was not read to the end.
+
+    `outcomes` has an item for each command that was read, in order: what `execute` would have
+    returned, or the exception that it would have raised. The command of a `ClientError` has not
+    run if `outcome_known` is true. The error's `__cause__` is the exception of the input if that
+    has raised one, and otherwise the first exception in `outcomes`.
+    """
+
+    def __init__(self, message: str, outcomes: list[Any]) -> None:
+        super().__init__(message)
+        self.outcomes = outcomes
+
+
 class ResultLostError(DEngineError):
     """A session's command was committed and applied once, but its result is no longer known.
 

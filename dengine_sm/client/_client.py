@@ -584,6 +584,11 @@ async def send_keyed(client: Client, command: bytes) -> ApplyResult:
     return (await client._session_commands.ask([command]))[0]
 
 
+async def send_all_keyed(client: Client, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
+    """Send such commands in one request, whose order the server keeps."""
+    return await client._session_commands.ask(commands)
+
+
 async def close_sessions(client: Client, session_ids: Collection[int]) -> None:
     """Close sessions of a `Machine`. If no server answers in time, the sessions expire there."""
     if session_ids:

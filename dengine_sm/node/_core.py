@@ -433,6 +433,17 @@ class NodeCore:
         session_id, sequence, command = (envelope := Envelope(envelope)).unwrap()
         if sequence and not session_id:
             return ApplyResult(0, Outcome.APPLIED if self.keeps_sessions() else Outcome.REJECTED)
+        await self.require_sessions()
+        if not sequence:
+            versions = self.manager.versions
+            if versions is not None and not versions.admits_sender(formats_in(command)):
+                return refusal_by(versions.own)
+            # The session id is random, because a restored log could reuse the index of this entry.
+            envelope = Envelope.of(secrets.randbits(63) or 1, 0)
+        return await self.entrance().propose(envelope)
+
+    async def require_sessions(self) -> None:
+        """Raise as `propose_envelope` does, unless this node may append envelopes."""
         if not self.keeps_sessions():
             raise UnsupportedError(f"{self.source.name!r} keeps its own sessions")
         if not self.log_abilities.carries_envelopes:
@@ -443,13 +454,6 @@ class NodeCore:
         log = self.log_abilities.cluster
         if log is not None and not self.manager.sessions.is_used:
             await log.require_envelope_readers()
-        if not sequence:
-            versions = self.manager.versions
-            if versions is not None and not versions.admits_sender(formats_in(command)):
-                return refusal_by(versions.own)
-            # The session id is random, because a restored log could reuse the index of this entry.
-            envelope = Envelope.of(secrets.randbits(63) or 1, 0)
-        return await self.entrance().propose(envelope)
 
     @property
     def outage(self) -> str:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from dengine_sm._connect.calls.waiters import Waiter
+
+if TYPE_CHECKING:
+    from dengine_sm._connect.calls.series import Series
 
 
 class Call(ABC):
@@ -19,8 +22,10 @@ class Call(ABC):
     waiter: Waiter
     """The queue or future on which the caller waits for the result or the error.
 
-    The dispatcher sets it before it queues the call.
+    The dispatcher sets it before it queues the call. A call of a series has none.
     """
+    series: Series | None = None
+    """The commands of `execute_many` among which this call has to keep its place."""
     session: tuple[int, int] | None = None
     """The id of the session that the call has borrowed, and the call's sequence number in it."""
     may_have_run = False

@@ -6,6 +6,8 @@ decides after each attempt whether the caller gets the outcome, or the command i
 A command that may have run is repeated only in its session or under its idempotency key, so that it
 commits once (Ongaro's dissertation §6.3). The node remembers one result for each session, so each
 command of a batch borrows a session of its own.
+
+The commands of `execute_many` are calls like any other, and `series.py` keeps them in order.
 """
 
 from __future__ import annotations
@@ -13,11 +15,11 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from contextvars import Context
 from inspect import isbuiltin
-from itertools import islice
+from itertools import count, islice
 from typing import Any
 
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
@@ -27,6 +29,7 @@ from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
 from dengine_sm._connect.calls.errors import TEMPORARY, closed, failure
 from dengine_sm._connect.calls.sender import Sender
+from dengine_sm._connect.calls.series import Series
 from dengine_sm._connect.calls.waiters import tell
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
@@ -76,8 +79,11 @@ class CommandQueue:
         """The length of the queue that ends the brief pause in which `_gather` lets a batch fill
         up. It is 0 outside that pause.
         """
-        self.session_ids: set[int] = set()
-        """The sessions that this connection has opened, and does not know to have expired."""
+        self.session_ids: dict[int, int] = {}
+        """The sessions that this connection has opened, and does not know to have expired. Each has
+        a number from `_uses`, which tells how recently the node has used it.
+        """
+        self._uses = count()
         self._idle_sessions: list[tuple[int, int]] = []
         """The id and the last sequence number of each session that no call has borrowed."""
         self.is_closing = False
@@ -96,6 +102,16 @@ class CommandQueue:
                 raise closed(is_known=not call.may_have_run)
             self._append([call])
 
+    def add_to(self, series: Series, call: Call) -> None:
+        """Queue a call behind the other calls of a series, unless that has stopped."""
+        call.series = series
+        with self._lock:
+            series.is_stopped |= self.is_closing
+            series.waiting.append(call)
+            if not (series.is_under_way or series.is_stopped):
+                series.is_under_way, series.progress_s = True, time.monotonic()
+                self._append([call])
+
     def _append(self, calls: list[Call]) -> None:
         # `run` is woken before the calls are added. In the other order, Ctrl-C between the two
         # steps would leave calls in the queue that are never sent.
@@ -113,6 +129,13 @@ class CommandQueue:
         with self._lock:
             call.is_abandoned = True
             self._waiting.pop(call, None)
+
+    def stop(self, series: Series, calls: Iterable[Call]) -> None:
+        """Abandon the calls of a series that have no outcome yet, and send no later ones."""
+        with self._lock:
+            series.is_stopped, series.is_under_way = True, False
+            for call in calls:
+                self.abandon(call)
 
     def send_directly(self, call: Call, socket: CommandClient) -> ApplyResult | Exception | None:
         """Make the first attempt from a blocking caller's thread, which saves two thread switches.
@@ -152,7 +175,11 @@ class CommandQueue:
             with self._lock:
                 self.is_closing = True
                 calls += [*self._waiting, *(one for some in self._aside.values() for one in some)]
-            tell((call.waiter, closed(is_known=not call.may_have_run)) for call in calls)
+                for series in (stopped := {call.series for call in calls if call.series}):
+                    self.stop(series, ())
+            _wake(stopped)
+            single = [call for call in calls if not call.series]
+            tell((call.waiter, closed(is_known=not call.may_have_run)) for call in single)
             await cancel_all([*self._aside])
 
     async def _gather(self, count: int) -> None:
@@ -177,23 +204,35 @@ class CommandQueue:
         """Remove the next batch of calls from the queue, and return it.
 
         A batch does not mix calls that may have run already with calls that have certainly not run.
+        A batch for a server does not mix a series with other calls, which need not keep an order.
         """
-        calls, size_bytes = list[Call](), 0
+        calls, size_bytes, room = list[Call](), 0, MAX_BATCH_COMMANDS
         with self._lock:
             for call in [*islice(self._waiting, MAX_BATCH_COMMANDS)]:
                 size_bytes += len(call.command)
                 is_full = size_bytes > MAX_BATCH_BYTES  # a large command is refused alone
-                if calls and (is_full or call.may_have_run != calls[0].may_have_run):
+                if calls and (
+                    is_full
+                    or not room
+                    or call.may_have_run != calls[0].may_have_run
+                    or (self._worker is None and call.series is not calls[0].series)
+                ):
                     break
                 del self._waiting[call]
-                calls.append(call)
+                if call.series is None:
+                    calls.append(call)
+                    room -= 1
+                else:
+                    calls += (taken := call.series.take(room, MAX_BATCH_BYTES - size_bytes))
+                    size_bytes += sum(len(one.command) for one in taken[1:])
+                    room -= len(taken)
             if not calls:
                 self._arrived, self._is_asleep = self._loop.create_future(), True
         return calls
 
     async def _attempt(self, calls: list[Call]) -> int:
-        """Send a batch once, and return how many of its calls have ended."""
-        sender, was_in_doubt = self.sender, calls[0].may_have_run
+        """Send a batch once, and return how many callers of `execute` it has answered."""
+        sender, was_in_doubt, in_order = self.sender, calls[0].may_have_run, False
         outcomes: Outcomes
         try:
             node = sender.route(calls)
@@ -202,6 +241,8 @@ class CommandQueue:
                 while lacking := [call for call in calls if not self._lend_session(call)]:
                     await self.open_sessions(node, len(lacking))
                     node = sender.route(calls)  # another process may have taken over meanwhile
+                if len(calls) > 1 and not was_in_doubt:
+                    self._sort_sessions(calls)
             with self._lock:  # a caller that abandons its call must learn whether it was sent
                 for call in [*calls]:
                     if call.is_abandoned:
@@ -209,24 +250,47 @@ class CommandQueue:
                         self._release_session(call)
                     else:
                         call.may_have_run = True
-            outcomes = await sender.send(node, [call.encoded() for call in calls]) if calls else []
+                        in_order |= call.series is not None
+            commands = [call.encoded() for call in calls]
+            outcomes = await sender.send(node, commands, in_order) if calls else []
         except Exception as exc:
             outcomes = [exc] * len(calls)
         while True:  # a `Machine` answers a batch of slow commands part by part
-            ended, repeated = [], []
+            ended, repeated, advanced = [], [], set[Series]()
             for call, outcome in zip(calls, outcomes, strict=False):
-                if (final := self._conclude(call, outcome, was_in_doubt)) is not None:
+                if (series := call.series) is not None:
+                    call.began_s = series.progress_s  # the time limit counts from there
+                    series.note(call, outcome, self._conclude(call, outcome, was_in_doubt))
+                    advanced.add(series)
+                elif (final := self._conclude(call, outcome, was_in_doubt)) is not None:
                     ended.append((call.waiter, final))
                 elif not call.is_abandoned:
                     repeated.append(call)
             tell(ended)
             if repeated:
                 self._set_aside(self._repeat(repeated), repeated)
+            for series in advanced:
+                self._advance(series)
             del calls[: len(outcomes)]
             if not calls:
                 return len(ended)
             lost = ProposalOutcomeUnknown("the node has stopped")
             outcomes = await sender.send(node, []) or [lost] * len(calls)
+
+    def _advance(self, series: Series) -> None:
+        """Tell the caller of a series about its progress; after an attempt, queue the next one."""
+        with self._lock:
+            has_progressed = series.note_progress()
+            if not series.is_being_sent:
+                is_retry = series.end_attempt()
+                if series.is_under_way:
+                    (first := series.waiting[0]).began_s = series.progress_s
+                    if is_retry:
+                        self._set_aside(self._repeat([first]), [first])
+                    else:
+                        self._append([first])
+        if has_progressed:
+            _wake([series])
 
     async def _repeat(self, calls: list[Call]) -> None:
         """Queue calls again after a pause, which ends early if there is a new primary worker."""
@@ -255,6 +319,8 @@ class CommandQueue:
         """
         if not isinstance(outcome, ApplyResult):
             return self._conclude_error(call, outcome, was_in_doubt)
+        if call.session is not None:
+            self.session_ids[call.session[0]] = next(self._uses)
         is_typed_rejection = call.is_typed and not outcome.succeeded
         if isinstance(outcome, Refusal) or (
             is_typed_rejection and outcome.value in (SESSION_UNKNOWN, SEQUENCE_PASSED)
@@ -314,7 +380,8 @@ class CommandQueue:
         if refusal.value != SEQUENCE_PASSED:
             # The session has expired, and so have the sessions that were idle for longer.
             expired, self._idle_sessions = self._idle_sessions, []
-            self.session_ids -= {session_id, *(one for one, _ in expired)}
+            for one in session_id, *(one for one, _ in expired):
+                self.session_ids.pop(one, None)
         if was_in_doubt:
             reason = "expired, or an upgrade has closed it"
             if refusal.value == SEQUENCE_PASSED:
@@ -341,7 +408,7 @@ class CommandQueue:
 
     def add_session(self, session_id: int) -> None:
         """Keep a session that was just opened."""
-        self.session_ids.add(session_id)
+        self.session_ids[session_id] = next(self._uses)
         self._idle_sessions.append((session_id, 0))
 
     def _lend_session(self, call: Call) -> bool:
@@ -352,6 +419,18 @@ class CommandQueue:
                 call.session = session_id, sequence + 1
         return call.session is not None or call.has_key
 
+    def _sort_sessions(self, calls: list[Call]) -> None:
+        """Give the earlier calls of a series the sessions that were used more recently.
+
+        Sessions expire in the order of their last use. So if the node refuses a session, it also
+        refuses those of the later commands, and they can all be repeated in order.
+        """
+        calls = [call for call in calls if call.series]
+        uses, sessions = self.session_ids, [call.session for call in calls if call.session]
+        sessions.sort(key=lambda session: uses.get(session[0], -1), reverse=True)
+        for call, session in zip(calls, sessions, strict=True):
+            call.session = session
+
     def _release_session(self, call: Call) -> None:
         if call.session is not None:
             self._idle_sessions.append(call.session)
@@ -361,6 +440,10 @@ class CommandQueue:
 def _resume(arrived: asyncio.Future[None]) -> None:
     if not arrived.done():  # a timer or a cancellation may have come first
         arrived.set_result(None)
+
+
+def _wake(many: Iterable[Series]) -> None:
+    tell((series.waiter, True) for series in many if series.waiter is not None)
 
 
 def _pause_s(failures: int) -> float:

@@ -78,6 +78,8 @@ class Dispatcher(LoopThread):
         self._directory = self.worker.directory if self.worker else None
         self._queue, self._limit_s = router.queue, limit_of(router.timeout_s)
         self._deadlines = Deadlines(self._limit_s)
+        self.running_series: set[object] = set()
+        """The series of the calls of `execute_many` that have not returned yet."""
         # The primary worker answers sooner on a connection that carries only queries.
         path, self._sender = router.queue.sender.socket_path, router.queue.sender
         self._command_socket = SocketPool(path, router.timeout_s, self._sender.direct_sockets)
@@ -132,6 +134,10 @@ class Dispatcher(LoopThread):
         if isinstance(outcome, ApplyResult):
             return outcome
         raise self.for_caller(outcome or too_late(self.router.timeout_s, call.may_have_run))
+
+    async def wait_in_time(self, future: asyncio.Future[Any]) -> Any:
+        """Return the result of a future; None if the time limit of a call passes first."""
+        return await self._deadlines.wait(future)
 
     def for_caller(self, error: Exception) -> Exception:
         """Prepare an error for one caller to raise.
@@ -215,8 +221,9 @@ class Dispatcher(LoopThread):
             time.sleep(_POLL_S)
 
     def _has_direct_calls(self) -> bool:
-        """Tell whether any caller is using a socket to the primary worker from its own thread.
+        """Tell whether any caller is using a socket to the primary worker, or feeding a series.
 
         The background thread does not know about such calls, so `close` waits for them separately.
         """
-        return self._command_socket.is_in_use or self.query_sockets.is_in_use
+        is_sending = self._command_socket.is_in_use or self.query_sockets.is_in_use
+        return is_sending or bool(self.running_series)

@@ -26,6 +26,11 @@ def closed(*, is_known: bool = True) -> ClientError:
     return failure("the connection was closed", "CLOSED", is_known=is_known)
 
 
+def not_sent() -> ClientError:
+    """Return the outcome of an attempt for a command that was held back, to keep the order."""
+    return failure("an earlier command has failed, so this one was not sent", "UNAVAILABLE")
+
+
 def as_from_server(error: Exception, *, writes: bool) -> ClientError:
     """Turn an error of this process's node into the error that a caller over gRPC would get."""
     status = refusal_for(SERVICE, error).status

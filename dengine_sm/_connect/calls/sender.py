@@ -14,6 +14,7 @@ from typing import ClassVar, cast
 
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
+from dengine_sm._connect.calls.errors import not_sent
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm.client import Client
@@ -76,8 +77,12 @@ class Sender(ABC):
         Any thread may call this.
         """
 
-    async def send(self, node: Node | None, commands: Sequence[bytes]) -> Outcomes:
+    async def send(
+        self, node: Node | None, commands: Sequence[bytes], in_order: bool = False
+    ) -> Outcomes:
         """Make one attempt to commit commands in `node`; if that is None, in another process.
+
+        With `in_order`, a command runs only if the attempt has not failed for an earlier one.
 
         For a `Machine`, the result may cover only the first commands. To get the next outcomes,
         call `send` again with no commands. An empty result then means that the connection was lost.
@@ -89,6 +94,8 @@ class Sender(ABC):
             if (outcomes := await asyncio.to_thread(send_batch, *batch)) is not None:
                 return outcomes
         # Servers take commands only over gRPC, and so may a primary worker of an earlier release.
+        if in_order:
+            return await self._send_in_order(commands)
         sending = asyncio.gather(*map(self._send_over_grpc, commands), return_exceptions=True)
         return cast("Outcomes", await sending)
 
@@ -99,6 +106,16 @@ class Sender(ABC):
     @abstractmethod
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
         """Make one attempt to commit a command through the connection's `Client`."""
+
+    async def _send_in_order(self, commands: Sequence[bytes]) -> Outcomes:
+        """Send commands over gRPC one at a time, since requests may overtake each other."""
+        outcomes: list[ApplyResult | Exception] = []
+        try:
+            for command in commands:
+                outcomes.append(await self._send_over_grpc(command))
+        except Exception as exc:
+            outcomes.append(exc)
+        return outcomes + [not_sent()] * (len(commands) - len(outcomes))
 
     def disconnect(self) -> None:
         """Close the connection to the command socket."""

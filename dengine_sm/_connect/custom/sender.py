@@ -77,15 +77,15 @@ class CustomSender(Sender):
     async def commit_here(node: Node, commands: Sequence[bytes]) -> Outcomes:
         """Make one attempt to commit commands or envelopes in this process."""
         core = core_of(node)
-        # `propose_envelope` is needed for an envelope without a command, which manages sessions,
-        # and for the first envelope of a log, which needs a roll call.
-        if type(commands[0]) is Envelope and not (
-            core.manager.sessions.is_used and min(map(len, commands)) > len(IS_CUSTOM)
-        ):
+        are_envelopes = type(commands[0]) is Envelope
+        # `propose_envelope` is needed for an envelope without a command, which manages sessions.
+        if are_envelopes and min(map(len, commands)) <= len(IS_CUSTOM):
             proposals = map(core.propose_envelope, commands)
             results = await asyncio.gather(*proposals, return_exceptions=True)
             return [one if isinstance(one, ApplyResult) else command_error(one) for one in results]
         try:
+            if are_envelopes and not core.manager.sessions.is_used:
+                await core.require_sessions()
             parts = core.entrance().submit_many(commands)  # type: ignore[union-attr]  # a custom machine has no `Committer`
         except Exception as exc:
             return [command_error(exc)] * len(commands)

@@ -7,6 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any, Protocol
 
 from dengine_sm._base.histogram import Durations
@@ -20,7 +21,7 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
-from dengine_sm.node._commands.proposer import all_or_unknown, not_bytes
+from dengine_sm.node._commands.proposer import all_or_unknown, behind_failure, not_bytes
 
 _RETRY_S = 1.0
 
@@ -47,6 +48,8 @@ class Committer:
         self._loop = asyncio.get_running_loop()
         self._requests: list[Any] = []
         self._callers: list[asyncio.Future[Any]] = []
+        self._followers: set[asyncio.Future[Any]] = set()
+        """The callers whose requests must not run if the request before them has failed."""
         self._handed = 0
         """How many requests at the front of `_requests` the evaluator is working on."""
         self._began_s = 0.0
@@ -70,6 +73,13 @@ class Committer:
         self._requests.append(request)
         self._callers.append(caller)
         return caller
+
+    def keep_order(self, callers: Sequence[asyncio.Future[Any]]) -> None:
+        """If the node fails one of these requests, which were just queued, refuse the later ones.
+
+        Their sender can then repeat all of them in the same order.
+        """
+        self._followers.update(callers[1:])
 
     def _wake_up(self) -> None:
         wake, self._wake, self._began_s = self._wake, None, time.perf_counter()
@@ -96,7 +106,8 @@ class Committer:
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
         """Commit commands in order; if any of them is invalid, raise and commit none."""
         requests = [*map(self._parse, commands)]
-        return await all_or_unknown([*map(self.enqueue, requests)])
+        self.keep_order(callers := [*map(self.enqueue, requests)])
+        return await all_or_unknown(callers)
 
     async def run(self) -> None:
         """Commit the queued requests in a loop; those that arrive meanwhile form the next batch."""
@@ -132,6 +143,11 @@ class Committer:
             timer.cancel()
 
     def _resolve(self, outcomes: Sequence[Any]) -> None:
+        if self._followers and outcomes:
+            if isinstance(outcomes[-1], BaseException):
+                behind = takewhile(self._followers.__contains__, self._callers[len(outcomes) :])
+                outcomes = [*outcomes, *(behind_failure() for _ in behind)]
+            self._followers.difference_update(self._callers[: len(outcomes)])
         count, self._handed = len(outcomes), 0
         for caller, outcome in zip(self._callers, outcomes, strict=False):
             if caller.done():

@@ -55,6 +55,8 @@ class Proposer:
         self.queues = (_Queue(), _Queue())
         """The queue for small commands, and the one for large commands."""
         self._appended: set[Batch] = set()
+        self._earlier: dict[Batch, Batch] = {}
+        """For each waiting batch that continues the commands of one sender, the batch before it."""
         self._has_envelopes = False
         self._resumed = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -120,29 +122,33 @@ class Proposer:
     ) -> list[tuple[int, asyncio.Future[Sequence[ApplyResult]]]]:
         """Queue commands or envelopes in order, over as many batches as they need.
 
-        For each of these batches, return how many of the commands it got, and their future.
+        For each of these batches, return how many of the commands it got, and their future. If a
+        batch fails, the later ones are refused, so that a retry can keep the order.
         """
         if running_loop() is not self._loop and self._refusal is None:
             require_loop(self._loop)
         self._has_envelopes = self._has_envelopes or Envelope in map(type, commands)
-        queue = self.queues[sum(map(len, commands)) > _LARGE_BYTES]
-        parts = []
-        start = 0
+        queue = self.queues[(size_bytes := sum(map(len, commands))) > _LARGE_BYTES]
+        if (batch := queue.newest) is not None and (
+            len(batch.commands) + len(commands) > MAX_BATCH_COMMANDS
+            or batch.size_bytes + size_bytes > self._max_bytes
+        ):
+            queue.newest = None
+        parts, start, earlier = [], 0, None
         while start < len(commands):
             batch = queue.newest or self._begin_batch(queue)
-            if batch.commands and len(batch.commands) + len(commands) > MAX_BATCH_COMMANDS:
-                batch = self._begin_batch(queue)
             stop, size = start, batch.size_bytes
             while stop < min(len(commands), start + MAX_BATCH_COMMANDS):
                 size += len(commands[stop])
-                if size > self._max_bytes and (batch.commands or stop > start):
+                if size > self._max_bytes and stop > start:
                     break
                 stop += 1
-            if stop > start:
-                parts.append((stop - start, batch.add_many(commands[start:stop])))
-                start = stop
-            if start < len(commands) or len(batch.commands) >= MAX_BATCH_COMMANDS:
+            parts.append((stop - start, batch.add_many(commands[start:stop])))
+            if earlier is not None:
+                self._earlier[batch] = earlier
+            if start or stop < len(commands) or len(batch.commands) >= MAX_BATCH_COMMANDS:
                 queue.newest = None
+            start, earlier = stop, batch
         return parts
 
     def _begin_batch(self, queue: _Queue) -> Batch:
@@ -176,6 +182,10 @@ class Proposer:
                 batch = queue.waiting.popleft()
                 if batch is queue.newest:
                     queue.newest = None
+                if self._earlier and (earlier := self._earlier.pop(batch, None)) and earlier.error:
+                    self.failed += len(batch.commands)
+                    batch.fail(behind_failure())
+                    continue
                 if upgrade is not None:
                     batch.commands = upgrade(batch.commands)
                 if self._has_envelopes:
@@ -290,6 +300,7 @@ class Proposer:
             for batch in queue.waiting:
                 batch.fail(refusal)
             queue.waiting.clear()
+        self._earlier.clear()
 
 
 async def all_or_unknown(futures: Sequence[asyncio.Future[T]]) -> list[T]:
@@ -306,6 +317,11 @@ async def all_or_unknown(futures: Sequence[asyncio.Future[T]]) -> list[T]:
         raise errors[0]
     text = f"some of the commands may be committed: {errors[0]}"
     raise ProposalOutcomeUnknown(text) from errors[0]
+
+
+def behind_failure() -> CommitLogError:
+    """Return the error for a command that is refused so that it does not overtake a failed one."""
+    return CommitLogError("an earlier command of the same sender has failed; nothing was committed")
 
 
 def not_bytes(command: object) -> TypeError:

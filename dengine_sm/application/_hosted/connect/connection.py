@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from functools import partial
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, ParamSpec, TypeVar, overload
 
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call, watched_command
@@ -27,9 +27,10 @@ from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.application.failures import InvalidCallError
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import ClientError, DEngineError
+from dengine_sm.errors import ClientError, DEngineError, UnsupportedError
 
 if TYPE_CHECKING:
+    from dengine_sm._connect.calls.series_caller import SeriesCaller
     from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
     from dengine_sm.application._hosted.connect.router import Decode
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M", bound=Machine)
+_Row = tuple[Any, ...]
 
 
 class _Base(BaseConnection, Generic[M]):
@@ -62,10 +64,25 @@ class _Base(BaseConnection, Generic[M]):
     ) -> MachineCall:
         """Check and encode a command."""
         if self._opener.is_readonly:
-            text = f"a connection with readonly=True cannot execute {call!r:.80}"
-            raise ClientError(f"{text}; nothing was changed", code="FAILED_PRECONDITION")
+            raise _cannot_execute(call)
         fields, suffix = own_method(Command, call, self._machine).parts(args, kwargs)
         return MachineCall(fields, suffix, key, is_task=CURRENT.get(None) is not None)
+
+    def _series_caller(self, call: Command[Any, Any, Any]) -> SeriesCaller:
+        """Check the command of `execute_many`, and return what runs it for each row."""
+        if self._opener.is_readonly:
+            raise _cannot_execute(call)
+        own_method(Command, call, self._machine)
+        from dengine_sm._connect.calls.series_caller import SeriesCaller  # it imports the node
+
+        def encode(row: object) -> MachineCall:
+            if not isinstance(row, tuple):
+                text = f"expected a tuple of arguments as a row, observed {type(row).__name__}"
+                raise TypeError(f"{call.name}: {text}")
+            return self._command(call, row, {}, "")
+
+        dispatcher = self._dispatcher()
+        return SeriesCaller(dispatcher, encode, partial(self._answered, dispatcher, call))
 
     def _local_at_once(self) -> LocalReader | None:
         """Return the reader that runs queries in this process, without waiting.
@@ -162,6 +179,43 @@ class Connection(_Base[M], BlockingBase):
             command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
             return self._answered(dispatcher, call, dispatcher.execute(command))
 
+    @overload
+    def execute_many(
+        self,
+        call: Command[M, P, R],
+        rows: Iterable[_Row],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> list[R]: ...
+    @overload
+    def execute_many(
+        self, call: Command[M, P, R], rows: Iterable[_Row], /, *, return_exceptions: bool
+    ) -> list[R | Exception]: ...
+    def execute_many(
+        self, call: Command[M, P, R], rows: Iterable[_Row], /, *, return_exceptions: bool = False
+    ) -> list[Any]:
+        """Run a command for each row, in order and at most once; return the results.
+
+        The commands share syncs, and are no transaction: other callers' commands may run between
+        them, and a rejection or a wrong row does not stop the later ones. Any iterable will do, and
+        it is read at most 2,048 rows ahead. `timeout_s` limits the time in which no command ends.
+
+        After a command that the machine could not answer, such as one with an unknown outcome, no
+        more are sent or read.
+
+        Args:
+            call: the command.
+            rows: a tuple of positional arguments for each run.
+            return_exceptions: put the exception of a failed command in its place in the list,
+                instead of raising. The call still raises if it has not read all its input.
+
+        Raises:
+            BatchError: once all commands that were read have ended; it has all their outcomes.
+        """
+        with spans.of_call(call, "caller"):
+            return self._series_caller(call).run(rows, return_exceptions)
+
     def once(self, key: str) -> Keyed[M]:
         """Bind an idempotency key for a command: `once(key).execute(...)`."""
         return Keyed(self, check_key(key))
@@ -253,6 +307,37 @@ class AsyncConnection(_Base[M], AsyncBase):
             command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
             return self._answered(dispatcher, call, await dispatcher.execute_async(command))
 
+    @overload
+    async def execute_many(
+        self,
+        call: Command[M, P, R],
+        rows: Iterable[_Row] | AsyncIterable[_Row],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> list[R]: ...
+    @overload
+    async def execute_many(
+        self,
+        call: Command[M, P, R],
+        rows: Iterable[_Row] | AsyncIterable[_Row],
+        /,
+        *,
+        return_exceptions: bool,
+    ) -> list[R | Exception]: ...
+    @watched_command
+    async def execute_many(
+        self,
+        call: Command[M, P, R],
+        rows: Iterable[_Row] | AsyncIterable[_Row],
+        /,
+        *,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """Run a command for each row, in order; see `Connection.execute_many`."""
+        with spans.of_call(call, "caller"):
+            return await self._series_caller(call).run_async(rows, return_exceptions)
+
     def once(self, key: str) -> AsyncKeyed[M]:
         """Bind an idempotency key for a command: `once(key).execute(...)`."""
         return AsyncKeyed(self, check_key(key))
@@ -295,7 +380,16 @@ class AsyncConnection(_Base[M], AsyncBase):
                 yield self._answered(dispatcher, watch.call, result)
 
 
-class Keyed(Generic[M]):
+class _OneCommand:
+    def execute_many(self, *args: object, **kwargs: object) -> NoReturn:
+        """Raise `UnsupportedError`: an idempotency key stands for one command."""
+        raise UnsupportedError(
+            "execute_many: an idempotency key stands for one command. Call once(key).execute for "
+            "each row, or pass all rows to one command; nothing was sent"
+        )
+
+
+class Keyed(_OneCommand, Generic[M]):
     """A `Connection` with an idempotency key; made by its `once`."""
 
     def __init__(self, connection: Connection[M], key: str) -> None:
@@ -311,7 +405,7 @@ class Keyed(Generic[M]):
         return self._connection._execute(call, args, kwargs, self._key)
 
 
-class AsyncKeyed(Generic[M]):
+class AsyncKeyed(_OneCommand, Generic[M]):
     """An `AsyncConnection` with an idempotency key; made by its `once`."""
 
     def __init__(self, connection: AsyncConnection[M], key: str) -> None:
@@ -397,6 +491,11 @@ class _ForwardedWatch:
 
     def close(self) -> None:
         self._dispatcher.forget(self._results.aclose())
+
+
+def _cannot_execute(call: object) -> ClientError:
+    text = f"a connection with readonly=True cannot execute {call!r:.80}; nothing was changed"
+    return ClientError(text, code="FAILED_PRECONDITION")
 
 
 def _commits(local: LocalReader) -> Iterator[Future[None]]:

@@ -17,11 +17,12 @@ from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm._connect.election.rules import Action, Happened
 from dengine_sm.application._hosted.connect.call import MachineCall
 from dengine_sm.client import Client
-from dengine_sm.client._client import send_keyed
+from dengine_sm.client._client import send_all_keyed, send_keyed
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.kv import OpenSession, encode_command
 from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
 from dengine_sm.node._session import NOT_OPENED
 from dengine_sm.server._calls import InvalidRequestError
 
@@ -31,12 +32,15 @@ class Pending(deque[asyncio.Future[ApplyResult]]):
 
     def submit(self, node: Node, commands: Sequence[bytes]) -> None:
         """Hand commands to the node. An invalid command does not make the others fail."""
+        queued = []
         for command in commands:
             try:
-                self.append(node.submit(command))
+                queued.append(caller := node.submit(command))
             except Exception as exc:
-                self.append(refused := asyncio.Future[ApplyResult]())
-                refused.set_exception(exc)
+                (caller := asyncio.Future[ApplyResult]()).set_exception(exc)
+            self.append(caller)
+        if queued[1:] and (committer := core_of(node).committer) is not None:
+            committer.keep_order(queued)
 
     def take_ended(self) -> Outcomes:
         """Remove the commands before the first one that still runs, and return their outcomes."""
@@ -121,3 +125,12 @@ class MachineSender(Sender):
 
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
         return send_keyed(self.client, command)
+
+    async def _send_in_order(self, commands: Sequence[bytes]) -> Outcomes:
+        """Send commands in one request; one at a time if that is refused for one of them."""
+        try:
+            return await send_all_keyed(self.client, commands)
+        except ClientError as exc:
+            if exc.code != "INVALID_ARGUMENT" or len(commands) == 1:
+                raise
+        return await super()._send_in_order(commands)

@@ -1,0 +1,126 @@
+"""Keeps the commands of one `execute_many` in order while the queue sends and repeats them.
+
+A series has one place in the queue, and gets the next one only when its attempt has ended. Each
+attempt sends the first commands that have no outcome yet, and the node runs them up to the first
+failure. So a command can only run after all that were given before it, however often it is sent.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from typing import TypeAlias
+
+from dengine_sm._connect.calls.call import Call
+from dengine_sm._connect.calls.errors import failure
+from dengine_sm._connect.calls.waiters import Waiter
+from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import ResultLostError
+from dengine_sm.log.contract import MAX_BATCH_COMMANDS
+from dengine_sm.node._session import awaits_deploy
+
+Ending: TypeAlias = ApplyResult | Exception
+
+GROWTH = 16
+"""How many times as many commands an attempt may have as the one before it."""
+_TURN_S, _TURN_ROUND_TRIPS = 0.05, 4
+"""How long an attempt should take, since other callers wait for it: this time, or on a slow link or
+machine this multiple of the quickest attempt.
+"""
+
+
+class Series:
+    """The calls of one `execute_many` that the caller has added and not yet collected.
+
+    The caller's thread appends to `waiting` under the queue's lock, and takes from `ended`.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self.waiting: deque[Call] = deque()
+        """The calls for the next attempts. The first of them holds the place in the queue."""
+        self.ended: deque[tuple[Call, Ending]] = deque()
+        self.waiter: Waiter | None = None
+        """Is told when calls have ended, or the series has stopped."""
+        self.is_under_way = False
+        """Whether the series has a place in the queue, is being sent, or pauses before a retry."""
+        self.is_stopped = False
+        """Whether a command has ended without the machine's answer, so that no more are sent."""
+        self.progress_s = 0.0
+        """When a call last ended, or was added while no other was under way."""
+        self.size = 1
+        """The most calls of the next attempt. It starts small, as the commands may be slow."""
+        self._repeated: list[tuple[Call, Ending]] = []
+        """The calls of the present attempt that have to be sent again, with their outcomes."""
+        self._sent = self._unanswered = 0
+        self._has_progressed = False
+        self._taken_s, self._quickest_s, self._longest_s = 0.0, math.inf, timeout_s / 4
+
+    def take(self, room: int, room_bytes: int) -> list[Call]:
+        """Remove the first call, and as many as fit behind it; they are the next attempt."""
+        waiting, room = self.waiting, min(room, self.size)
+        calls = [first := waiting.popleft()]
+        while waiting and len(calls) < room and waiting[0].may_have_run == first.may_have_run:
+            if (room_bytes := room_bytes - len(waiting[0].command)) < 0:
+                break
+            calls.append(waiting.popleft())
+        self._sent = self._unanswered = len(calls)
+        self._taken_s = time.monotonic()
+        return calls
+
+    def note(self, call: Call, outcome: Ending, final: Ending | None) -> None:
+        """Note the outcome of a call's attempt; `final` is None if the queue would repeat it."""
+        self._unanswered -= 1
+        if (repeated := self._repeated) and call.may_have_run:
+            # Calls that one failure has left in doubt are repeated together.
+            is_same_failure = final is None and repeated[-1][0].may_have_run
+            if not is_same_failure:
+                self._end_overtaken()
+        if final is None:
+            repeated.append((call, outcome))
+            return
+        self.ended.append((call, final))
+        self._has_progressed = True
+        if isinstance(final, ApplyResult):
+            # Each further command would wait for the deploy just as long.
+            self.is_stopped |= call.is_typed and awaits_deploy(final)
+        elif not isinstance(final, ResultLostError | TypeError):
+            self.is_stopped = True
+
+    def _end_overtaken(self) -> None:
+        """End the calls that were to be repeated, because a later call may have run already."""
+        for call, outcome in self._repeated:
+            if not (call.is_typed and isinstance(outcome, ApplyResult) and awaits_deploy(outcome)):
+                cause = "its session was closed" if isinstance(outcome, ApplyResult) else outcome
+                text = f"{cause}; a retry would have put the command behind a later one"
+                outcome = failure(text, "ABORTED", is_known=not call.may_have_run)
+                self.is_stopped = True
+            self.ended.append((call, outcome))
+        self._repeated.clear()
+        self._has_progressed = True
+
+    def note_progress(self) -> bool:
+        """Tell whether calls have ended since the last time; if so, restart the time limit."""
+        has_progressed, self._has_progressed = self._has_progressed, False
+        if has_progressed:
+            self.progress_s = time.monotonic()
+        return has_progressed or self.is_stopped
+
+    @property
+    def is_being_sent(self) -> bool:
+        """Whether the present attempt has calls without an outcome."""
+        return self._unanswered > 0
+
+    def end_attempt(self) -> bool:
+        """Prepare the next attempt; return whether it is a retry, which has to pause first."""
+        repeated, self._repeated = self._repeated, []
+        self.waiting.extendleft(call for call, _ in reversed(repeated))
+        self.is_under_way = bool(self.waiting) and not self.is_stopped
+        self.size = 1 if repeated else self._next_size(time.monotonic() - self._taken_s)
+        return bool(repeated)
+
+    def _next_size(self, took_s: float) -> int:
+        self._quickest_s = min(self._quickest_s, took_s)
+        turn_s = min(max(_TURN_S, _TURN_ROUND_TRIPS * self._quickest_s), self._longest_s)
+        factor = GROWTH if took_s * GROWTH <= turn_s else turn_s / took_s
+        return max(1, min(int(self._sent * factor), MAX_BATCH_COMMANDS))

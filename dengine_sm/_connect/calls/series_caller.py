@@ -1,0 +1,217 @@
+"""The caller's half of `execute_many`: it reads the input, and collects the outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from dengine_sm._base.loop_thread import limit_of, too_late
+from dengine_sm._connect.calls.call import Call
+from dengine_sm._connect.calls.dispatcher import Dispatcher
+from dengine_sm._connect.calls.errors import closed, failure
+from dengine_sm._connect.calls.series import GROWTH, Series
+from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import BatchError, ClientError, DEngineError
+from dengine_sm.log.contract import MAX_BATCH_COMMANDS
+from dengine_sm.node._commands.proposer import MAX_BATCH_BYTES
+
+_MOST_CALLS, _MOST_BYTES = 2 * MAX_BATCH_COMMANDS, 2 * MAX_BATCH_BYTES
+"""The input is read no further while so much has no outcome: one attempt, and the next."""
+_TURN_ITEMS = 128
+"""An async caller lets the other tasks of its event loop run after it has read so many items."""
+_END: Any = object()
+
+
+class SeriesCaller:
+    """Runs one `execute_many` in its caller's thread or event loop.
+
+    Args:
+        dispatcher: the open connection.
+        encode: makes the call for an item of the input, or raises `TypeError` or `ValueError`.
+        decode: returns the value of a result, or raises the machine's rejection.
+    """
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        encode: Callable[[Any], Call],
+        decode: Callable[[ApplyResult], object],
+    ) -> None:
+        self._dispatcher, self._encode, self._decode = dispatcher, encode, decode
+        self._queue, self._timeout_s = dispatcher.router.queue, dispatcher.router.timeout_s
+        self._series, self._limit_s = Series(self._timeout_s), limit_of(self._timeout_s)
+        self._outcomes: list[Any] = []
+        self._open: dict[Call, int] = {}
+        """The calls without an outcome, each with its position in `_outcomes`."""
+        self._open_bytes = 0
+        self._is_read = False
+        """Whether the input was read to its end."""
+        self._input_error: Exception | None = None
+
+    def run(self, items: Iterable[Any], return_exceptions: bool) -> list[Any]:
+        """Commit the commands of an input, and block until each has an outcome."""
+        source = iter(items)
+        with self._running():
+            while True:
+                while self._may_read():
+                    try:
+                        item = next(source, _END)
+                    except Exception as exc:
+                        self._input_error = exc
+                    else:
+                        self._add(item)
+                waiter = self._series.waiter = SimpleQueue[object]()
+                if self._must_wait():
+                    try:
+                        waiter.get(timeout=self._limit_s)
+                    except Empty:
+                        self._time_out()
+                elif not self._may_read():
+                    break
+        return self._conclusion(return_exceptions)
+
+    async def run_async(
+        self, items: Iterable[Any] | AsyncIterable[Any], return_exceptions: bool
+    ) -> list[Any]:
+        """Do the same without blocking the caller's event loop."""
+        source: Any = aiter(items) if isinstance(items, AsyncIterable) else iter(items)
+        is_async = isinstance(items, AsyncIterable)
+        with self._running():
+            while True:
+                while self._may_read():
+                    try:
+                        item = await anext(source, _END) if is_async else next(source, _END)
+                    except Exception as exc:
+                        self._input_error = exc
+                    else:
+                        self._add(item)
+                    if not len(self._outcomes) % _TURN_ITEMS:
+                        await asyncio.sleep(0)
+                waiter = self._series.waiter = asyncio.get_running_loop().create_future()
+                if self._must_wait():
+                    if await self._dispatcher.wait_in_time(waiter) is None:
+                        self._time_out()
+                elif not self._may_read():
+                    break
+        return self._conclusion(return_exceptions)
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        """Let a close wait for the block. If the block is interrupted, send no more commands."""
+        try:
+            self._dispatcher.running_series.add(self._series)
+            yield
+        except BaseException as exc:
+            self._queue.stop(self._series, self._open)
+            self._dispatcher.note_failure(exc)
+            raise
+        finally:
+            self._dispatcher.running_series.discard(self._series)
+
+    def _may_read(self) -> bool:
+        series = self._series
+        if self._is_read or series.is_stopped or self._input_error is not None:
+            return False
+        count = len(self._open)
+        has_room = count < _MOST_CALLS and self._open_bytes < _MOST_BYTES
+        return has_room and count <= (GROWTH + 1) * series.size
+
+    def _add(self, item: object) -> None:
+        """Queue the command for an item of the input; a wrong item gets its error as outcome."""
+        if item is _END:
+            self._is_read = True
+            return
+        series, outcomes = self._series, self._outcomes
+        try:
+            call = self._encode(item)
+        except (TypeError, ValueError) as exc:
+            outcomes.append(exc.with_traceback(None))
+            return
+        except Exception as exc:  # such as an item that computes its fields when they are read
+            self._input_error = exc
+            return
+        self._open[call] = len(outcomes)
+        self._open_bytes += len(call.command)
+        outcomes.append(None)
+        # A caller with a slow input may never have to wait, so the time limit is also checked here.
+        if series.is_under_way and call.began_s > series.progress_s + self._limit_s:
+            self._time_out()
+        self._queue.add_to(series, call)
+
+    def _must_wait(self) -> bool:
+        """Collect the outcomes that have arrived; tell whether there is nothing else to do."""
+        is_under_way = self._series.is_under_way  # it turns False only after the last outcome
+        self._collect()
+        return is_under_way and not self._may_read()
+
+    def _collect(self) -> None:
+        ended, outcomes, decode = self._series.ended, self._outcomes, self._decode
+        while ended:
+            call, outcome = ended.popleft()
+            if (position := self._open.pop(call, None)) is None:  # it has timed out
+                continue
+            self._open_bytes -= len(call.command)
+            if isinstance(outcome, Exception):
+                outcomes[position] = self._dispatcher.for_caller(outcome)
+                continue
+            try:
+                outcomes[position] = decode(outcome)
+            except DEngineError as exc:
+                outcomes[position] = exc.with_traceback(None)
+
+    def _time_out(self) -> None:
+        self._queue.stop(self._series, self._open)
+        self._end_open(lambda call: too_late(self._timeout_s, call.may_have_run))
+
+    def _end_open(self, error_of: Callable[[Call], ClientError]) -> None:
+        """Give an error to each call that has no outcome, and that the queue will not send."""
+        self._collect()
+        for call, position in self._open.items():
+            self._outcomes[position] = self._dispatcher.for_caller(error_of(call))
+        self._open.clear()
+
+    def _left_behind(self, call: Call) -> ClientError:
+        if self._queue.is_closing:
+            return closed(is_known=not call.may_have_run)
+        text = "the batch has stopped before the command " + (
+            "had a result" if call.may_have_run else "ran"
+        )
+        return failure(text, "ABORTED", is_known=not call.may_have_run)
+
+    def _conclusion(self, return_exceptions: bool) -> list[Any]:
+        """Return the outcomes, or raise `BatchError`."""
+        self._end_open(self._left_behind)
+        outcomes = self._outcomes
+        if self._is_read and return_exceptions:
+            return outcomes
+        failed = [at for at, one in enumerate(outcomes) if isinstance(one, Exception)]
+        if self._is_read and not failed:
+            return outcomes
+        cause = self._input_error
+        if cause is None and failed:
+            cause = outcomes[failed[0]]
+        raise BatchError(self._summary(failed), outcomes) from cause
+
+    def _summary(self, failed: list[int]) -> str:
+        outcomes = self._outcomes
+        parts = [
+            f"{len(outcomes) - len(failed)} of {len(outcomes)} commands have returned a result"
+        ]
+        if unknown := [at for at in failed if _is_unknown(outcomes[at])]:
+            parts.append(f"{len(unknown)} may or may not have run")
+        if self._input_error is not None:
+            parts.append(f"then the input has raised {self._input_error!r:.200}")
+        elif not self._is_read:
+            parts.append("the rest of the input was not read")
+        # After a rejection, the first error of the connection is the one that says why it stopped.
+        stops = [at for at in failed if isinstance(outcomes[at], ClientError)]
+        for at in sorted({*failed[:1], *stops[:1]}):
+            parts.append(f"outcomes[{at}] is {type(outcomes[at]).__name__}: {outcomes[at]!s:.500}")
+        return f"execute_many: {'; '.join(parts)}"
+
+
+def _is_unknown(error: Exception) -> bool:
+    return isinstance(error, ClientError) and not error.outcome_known
