@@ -84,6 +84,7 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     `__init__` creates the empty state. A node runs it at each start, with either no arguments,
     or the directory and any options. All these methods run in one thread, one call at a time, so
     they need no lock. So do `get`, `get_many`, `len` and `scan_prefix`, if a subclass has them.
+    With `connect(..., local_queries=True)`, `query` may take its turn in the caller's thread.
 
     `Wallet()` and `Wallet(limit=3)` build a plain object for a unit test, which may assign `entry`
     and `loaded_format`; `without_node` also gives it a directory. `Wallet(directory)` builds a

@@ -271,9 +271,12 @@ def test_a_waiting_call_comes_before_the_next_query_of_a_busy_caller():
 
     machine.call_as_guest(first, time.monotonic() + 60)
     machine.call_as_guest(lambda: order.append("query") or b"", time.monotonic() + 60)
+    # Which thread wins a free lock is chance, so the test also plays a waiter that wakes slowly.
+    with machine._next, ThreadPoolExecutor() as pool:
+        passed = pool.submit(machine.call_as_guest, bytes, time.monotonic() + 0.01).result()
     machine.stop(lambda: None)
 
-    assert order == ["command", "query"]
+    assert (order, passed) == (["command", "query"], None)
 
 
 @pytest.mark.parametrize("blocker", ["execute", "query"])
