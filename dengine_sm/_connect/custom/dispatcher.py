@@ -76,12 +76,13 @@ class CustomDispatcher(Dispatcher):
 
     def query(self, query: bytes) -> bytes:
         """Return the machine's answer to a query, blocking the caller until it arrives."""
-        began_s, outcome = time.monotonic(), None
+        began_s, outcome, left_s = time.monotonic(), None, self._limit_s
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
         if self.local is not None:
             outcome = self._query_here(query, may_be_stale, began_s)
             if outcome is not None:
                 return self._answer_of(outcome, may_be_stale, began_s)
+            left_s = max(0.0, began_s + left_s - time.monotonic())
         route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(
             query, may_be_stale, queue.SimpleQueue
         )
@@ -89,7 +90,7 @@ class CustomDispatcher(Dispatcher):
             outcome = self._ask_primary(route, query, may_be_stale)
         elif route is not None:
             try:
-                outcome = route.get(timeout=max(0, began_s + self._limit_s - time.monotonic()))
+                outcome = route.get(timeout=left_s)
             except queue.Empty:
                 raise self._too_late() from None
             finally:
