@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property
+from importlib.util import find_spec
 
 import attrs
 import pytest
@@ -293,6 +294,7 @@ def test_the_timeout_limits_only_the_wait_for_a_turn(data, hooked, opened, block
         hooked.gate.set()
 
     assert (raised.value.code, blocked.exception()) == ("DEADLINE_EXCEEDED", None)
+    assert one.query(b"here") == here(0)  # after this, the machine is idle
     one._dispatcher()._limit_s, hooked.hook = 0.01, lambda _: time.sleep(0.02)
     assert one.query(b"hook") == here(0)
 
@@ -371,7 +373,7 @@ def test_half_a_command_is_never_read(data, hooked, opened):
         self.total = 99
         raise ValueError("halfway")
 
-    one, hooked.hook = opened(hooked, data, timeout_s=0.2, **LOCAL), fail
+    one, hooked.hook = opened(hooked, data, **LOCAL), fail
     machine = core(one).manager.machine.runner.thread
     with pytest.raises(ClientError):
         one.execute(b"hook")
@@ -513,6 +515,8 @@ _FORK = """threading.Thread(target=count.query, args=[b"wait"]).start()
     ids=["gevent", "gevent after the import", "a fork during a query"],
 )
 def test_in_other_surroundings(tmp_path, program, expected):
+    if _PATCH in program and not find_spec("gevent"):
+        pytest.skip("gevent is not installed")
     (tmp_path / "main.py").write_text(program)
     variables = os.environ | {"PYTHONWARNINGS": "ignore"}
 
