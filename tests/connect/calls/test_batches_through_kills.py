@@ -1,0 +1,127 @@
+"""One `execute_many` outlasts kills of the primary worker, and a restart of the log's server.
+
+For a longer run: `DENGINE_SM_EFFORT=20 pytest tests/connect/calls/test_batches_through_kills.py`.
+"""
+
+from contextlib import ExitStack
+
+import pytest
+from support.effort import EFFORT
+from support.logs import LogServer
+from support.polling import until
+from support.programs import Programs
+from support.variants import spread
+
+KILLS = 3 * EFFORT
+MACHINE = """
+from dengine_sm import Machine, command, query
+
+class App(Machine, needs_serve=True):
+    count: int = 0
+
+    @command
+    def note(self, number: int) -> tuple[int, int]:
+        self.count += 1
+        return number, self.count - 1
+
+    @query
+    def read(self) -> int:
+        return self.count
+
+def send(db, numbers):
+    return db.execute_many(App.note, zip(numbers))
+
+def count(db):
+    return db.query(App.read)
+"""
+CUSTOM = """
+from dengine_sm import SimpleStateMachine
+
+class App(SimpleStateMachine):
+    needs_serve = True
+    count = 0
+
+    def apply(self, command):
+        self.count += 1
+        return b"%b %d" % (command, self.count - 1)
+
+    def query(self, query):
+        return b"%d" % self.count
+
+    def save(self, path):
+        path.write_text(str(self.count))
+
+    def load(self, path):
+        self.count = int(path.read_text())
+
+def send(db, numbers):
+    answers = db.execute_many(b"%d" % number for number in numbers)
+    return [tuple(map(int, one.split())) for one in answers]
+
+def count(db):
+    return int(db.query(b""))
+"""
+SOURCES = {"Machine": MACHINE, "custom": CUSTOM}
+BATCH = """
+import itertools, threading
+from concurrent.futures import ThreadPoolExecutor
+
+is_over, batches = threading.Event(), []
+
+def begin(db):
+    numbers = itertools.takewhile(lambda _: not is_over.is_set(), itertools.count())
+    batches.append(ThreadPoolExecutor().submit(send, db, numbers))
+
+def end():
+    is_over.set()
+    pairs = batches[0].result()
+    return [len(pairs), [one for at, one in enumerate(pairs) if one != (at, at)][:5]]
+
+def is_primary(db):
+    return db._opener.dispatcher().worker.node is not None
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "place"),
+    [
+        *spread(SOURCES, ["directory", "postgres"]),
+        *(
+            pytest.param(kind, log, marks=pytest.mark.exhaustive)
+            for kind in SOURCES
+            for log in ("etcd", "nats")
+        ),
+    ],
+)
+def test_a_batch_keeps_its_order_and_gets_every_result(tmp_path, kind, place):
+    def start(script):
+        return programs.start(script, SOURCES[kind] + BATCH, "timeout_s=100", host="a")
+
+    def new_worker():
+        worker = start("service")
+        assert "Serving" in worker("db.serve()")
+        return worker
+
+    def wait_for_progress():
+        before = workers[0]("count(db)")
+        until(lambda: workers[0]("count(db)") > before + 50 or sender("batches[0].done()"))
+
+    with ExitStack() as stack:
+        server = None if place == "directory" else stack.enter_context(LogServer(place, tmp_path))
+        programs = stack.enter_context(Programs(tmp_path, server.url if server else tmp_path / "d"))
+        workers, sender = [new_worker(), new_worker()], start("script")
+        assert sender("begin(db)") is None
+        for kill in range(KILLS):
+            wait_for_progress()
+            if server and not kill:
+                with server.down():
+                    pass
+                wait_for_progress()
+            primary = until(lambda: next((one for one in workers if one("is_primary(db)")), None))
+            primary.kill()
+            workers.remove(primary)
+            workers.append(new_worker())
+        wait_for_progress()
+
+        assert sender("end()") == [workers[0]("count(db)"), []]
