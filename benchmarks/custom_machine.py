@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm import (
+    CustomConnection,
     SimpleStateMachine,
     connect,
     connect_async,
@@ -22,6 +23,8 @@ from dengine_sm import (
 KEYS, VALUE = 10_000, b"v" * 100
 MOST_THREADS = 32
 """More callers are tasks, or for PySyncObj, calls with a callback."""
+BATCH = 10_000
+"""Stands for one caller of `execute_many`; PySyncObj has so many calls in flight."""
 _numbers = count()
 
 
@@ -82,6 +85,15 @@ async def _in_tasks(
     return next(numbers) / (time.perf_counter() - began_s)
 
 
+def in_one_batch(store: CustomConnection, keys: int, round_s: float) -> float:
+    def commands() -> Iterator[bytes]:
+        while time.perf_counter() < began_s + round_s:
+            yield b"%b=%b" % (next_key(keys), VALUE)
+
+    began_s = time.perf_counter()
+    return len(store.execute_many(commands())) / (time.perf_counter() - began_s)
+
+
 def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) -> None:
     """Answer `(callers, seconds)` with a rate of writes, and `("query", seconds)` with queries."""
 
@@ -95,6 +107,8 @@ def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) 
             callers, round_s = request
             if callers == "query":
                 pipe.send(in_threads(lambda _: store.query(b"k7"), 1, round_s))
+            elif callers == BATCH:
+                pipe.send(in_one_batch(store, keys, round_s))
             elif callers <= MOST_THREADS:
                 pipe.send(in_threads(partial(write, store), callers, round_s))
             else:

@@ -3,7 +3,8 @@
 An idle PySyncObj polls, and idle servers send heartbeats. So each turn starts its own processes and
 servers, and all have ended before the next begins. A warm-up precedes each measurement.
 
-A trial selects the best of PySyncObj's five settings for each number of callers.
+A trial selects the best of PySyncObj's five settings for each number of callers. A batch is
+compared with PySyncObj's best rate of the round, which it reaches with many calls in flight.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from operator import itemgetter
 from pathlib import Path
 
 from benchmarks.custom_machine import (
+    BATCH,
     MOST_THREADS,
     serve_ours,
 )
@@ -76,7 +78,7 @@ def compare_writes(root: Path, logs: Sequence[str], keys: int, round_s: float, r
             rates |= peers(setting, [one for one in loads if best[one] == setting], round_s)
         return rates
 
-    hosts, loads = (3, (1, 10, 333)) if logs else (1, (1, MOST_THREADS, 1000))
+    hosts, loads = (3, (1, 10, BATCH, 333)) if logs else (1, (1, MOST_THREADS, BATCH, 1000))
     peers = partial(_peers_turn, root, hosts, keys)
     tried = [peers(setting, loads, round_s) for setting in range(len(SETTINGS))]
     best = {one: tried.index(max(tried, key=itemgetter(one))) for one in loads}
@@ -87,6 +89,8 @@ def compare_writes(root: Path, logs: Sequence[str], keys: int, round_s: float, r
         order.reverse()
     for log in turns:
         for callers in loads:
-            title = f"custom, {keys} keys: {hosts} x {callers} writers{log and f', {log}'}"
-            pairs = [(one[log][callers], one["peer"][callers]) for one in measured]
+            load = "a batch" if callers == BATCH else f"{callers} writers"
+            title = f"custom, {keys} keys: {hosts} x {load}{log and f', {log}'}"
+            rivals = loads if callers == BATCH else [callers]
+            pairs = [(one[log][callers], max(one["peer"][at] for at in rivals)) for one in measured]
             print_ratio(title, pairs, "PySyncObj")
