@@ -190,6 +190,23 @@ def test_a_closed_engine_leaves_no_open_file_and_no_log(tmp_path: Path) -> None:
     assert not (tmp_path / "state.sqlite-wal").exists()
 
 
+def test_close_releases_the_connections_of_an_idle_thread(tmp_path: Path) -> None:
+    """Free-threaded Python finalizes an object only when the thread that made it runs again."""
+    engine = SQLiteEngine(tmp_path)
+    engine.open()
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(engine.write, {b"a": b"1"}).result()
+        reader = engine.open_shared_reader()
+        view = thread.submit(reader.view).result()
+        assert thread.submit(engine.get, b"a").result() == b"1"
+
+        reader.close()
+        view.close()
+        engine.close()
+
+        assert open_files(tmp_path) == []
+
+
 def test_a_file_cut_within_its_last_page_is_refused_and_closed(tmp_path: Path) -> None:
     engine, file = SQLiteEngine(tmp_path), tmp_path / "state.sqlite"
     engine.open()

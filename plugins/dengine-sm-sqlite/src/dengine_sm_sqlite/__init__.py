@@ -9,8 +9,9 @@ from __future__ import annotations
 import errno
 import os
 import sqlite3
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from weakref import ref
 
@@ -47,6 +48,10 @@ _VIEWS_WAIT_MS = 50
 """For the views that keep an overgrown log from being reused."""
 _CHECK_STEPS = 100_000
 """How often the background check asks whether to go on; each time, it waits for the GIL."""
+_CACHED_STATEMENTS = 0 if "t" in sys.abiflags else 128
+"""Free-threaded Python finalizes an object only when the thread that made it runs again. A cached
+statement of an idle thread would keep the files of a closed connection open.
+"""
 
 
 @retired(durability=Retired("on_flush", "the commit log makes every write durable"))
@@ -71,6 +76,24 @@ class _Borrowed:
             self.connection.close()
 
 
+class _Idle(list[_Borrowed]):
+    """The connections of a reader that nobody has borrowed; any thread may use the list."""
+
+    is_closed = False
+
+    def put_back(self, borrowed: _Borrowed) -> None:
+        self.append(borrowed)
+        if self.is_closed:
+            self.close()
+
+    def close(self) -> None:
+        """Close each connection now; dropping it is not enough on free-threaded Python."""
+        self.is_closed = True
+        with suppress(IndexError):
+            while True:
+                self.pop().connection.close()
+
+
 class _Scan(sqlite3.Cursor):
     """Keeps its view, and so its connection, from being released."""
 
@@ -80,9 +103,9 @@ class _Scan(sqlite3.Cursor):
 class SQLiteView:
     """A read transaction on a borrowed connection."""
 
-    def __init__(self, borrowed: _Borrowed, idle: list[_Borrowed]) -> None:
+    def __init__(self, borrowed: _Borrowed, idle: _Idle) -> None:
         self._connection = borrowed.connection
-        self._loan: tuple[_Borrowed, list[_Borrowed]] | None = borrowed, idle
+        self._loan: tuple[_Borrowed, _Idle] | None = borrowed, idle
         self._scans: set[ref[_Scan]] = set()
         """Each open cursor slows the others; one that is dropped closes itself."""
         self._connection.execute("BEGIN")
@@ -110,7 +133,7 @@ class SQLiteView:
                 if (scan := reference()) is not None:
                     scan.close()
             self._connection.execute("COMMIT")
-            loan[1].append(loan[0])
+            loan[1].put_back(loan[0])
 
 
 class SQLiteReader:
@@ -120,13 +143,13 @@ class SQLiteReader:
         self, connect: Callable[[], sqlite3.Connection], setup: str, path: Path | None = None
     ) -> None:
         self._connect, self._setup, self._path = connect, setup, path
-        self._idle: list[_Borrowed] | None = []
+        self._idle = _Idle()
 
-    def _borrow(self) -> tuple[_Borrowed, list[_Borrowed]]:
-        if (idle := self._idle) is None:
+    def _borrow(self) -> _Borrowed:
+        if self._idle.is_closed:
             raise sqlite3.ProgrammingError("the reader is closed")
         try:
-            return idle.pop(), idle
+            return self._idle.pop()
         except IndexError:
             pass
         with _disk_errors(self._path), ExitStack() as on_failure:
@@ -135,24 +158,22 @@ class SQLiteReader:
             # This takes a lock, so it runs only now that the connection has an owner.
             borrowed.connection.execute(self._setup)
             on_failure.pop_all()
-        return borrowed, idle
+        return borrowed
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        borrowed, idle = self._borrow()
+        borrowed = self._borrow()
         value = _get(borrowed.connection, key)
-        idle.append(borrowed)
+        self._idle.put_back(borrowed)
         return value
 
     def view(self) -> SQLiteView:
         """Pin the present state."""
-        return SQLiteView(*self._borrow())
+        return SQLiteView(self._borrow(), self._idle)
 
     def close(self) -> None:
-        """Disconnect; the connections of open views follow when the last of them is closed."""
-        idle, self._idle = self._idle, None
-        if idle:
-            idle.clear()
+        """Disconnect; the connections of open views follow when those are closed."""
+        self._idle.close()
 
 
 class SQLiteEngine(Engine):
@@ -259,7 +280,12 @@ class SQLiteEngine(Engine):
     def _connect(self, mode: str, timeout_s: float) -> sqlite3.Connection:
         uri = f"{self._path.absolute().as_uri()}?mode={mode}"
         return sqlite3.connect(
-            uri, timeout=timeout_s, isolation_level=None, check_same_thread=False, uri=True
+            uri,
+            timeout=timeout_s,
+            isolation_level=None,
+            check_same_thread=False,
+            uri=True,
+            cached_statements=_CACHED_STATEMENTS,
         )
 
     def _limit_log(self) -> None:
