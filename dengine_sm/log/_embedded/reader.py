@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
@@ -90,7 +90,7 @@ class Tail:
         """Tell whether `read` has anything to do."""
         return self._synced.read() != self._seen
 
-    def read(self, after: int = 0) -> Iterator[EntryBlock]:
+    def read(self, after: int = 0) -> Generator[EntryBlock, None, None]:
         """Yield the entries that are new since the last call, at least all acknowledged ones.
 
         After an error, this `Tail` cannot be used again.

@@ -108,3 +108,4 @@ sys.addaudithook(hide_proc)
 for _name in ("fdatasync", "pidfd_open", "pipe2", "posix_fadvise", "posix_fallocate", "waitid"):
     vars(os).pop(_name, None)
 del os.sched_getaffinity, os.O_DIRECT, os.O_TMPFILE, time.CLOCK_BOOTTIME
+os.process_cpu_count = os.cpu_count  # from Python 3.13 on, it uses `sched_getaffinity` on Linux

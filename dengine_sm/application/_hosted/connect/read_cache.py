@@ -11,6 +11,7 @@ import math
 import threading
 from collections.abc import Coroutine, Iterable, Mapping
 from concurrent.futures import Future
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any, TypeAlias, cast
 
@@ -191,8 +192,9 @@ class ReadCache:
         with scratch_directory() as scratch, open_source(parse(path), scratch) as source:
             start, snapshot = past.sound_start(source, source.starts())
             tail = tail_of(path, start) if path.is_dir() else None
-            blocks = tail.read() if tail else ()
-            application = replayed(self._machine, path, snapshot, blocks, self._max_bytes)
+            # An error's traceback would keep the unfinished generator, and so a file of the log.
+            with closing(tail.read()) if tail else nullcontext(()) as blocks:
+                application = replayed(self._machine, path, snapshot, blocks, self._max_bytes)
             application.state.is_past = tail is None or is_only_restored(path)
             return application, tail
 
