@@ -378,7 +378,8 @@ class PlainStateMachine(Protocol):
 
     The node calls the class at each start, with keywords only. It passes `options` if the backend
     has options, and an empty `directory` if a parameter has that name and no default. Every other
-    parameter needs a default. It then calls these four methods in one thread, and no others.
+    parameter needs a default. It then calls these four methods in one thread, and no others. Only
+    with `local_queries=True` may `query` run in another thread, between the other calls.
 
     The class may also set `readable_formats`, `same_commands_as`, `needs_serve` and
     `has_reproducible_snapshots`; see `BaseStateMachine`. The rules of `SimpleStateMachine` with

@@ -219,8 +219,16 @@ def test_commands_run_in_order_and_share_appends(writers, place):
 
 
 @only_blocking
-def test_commands_keep_their_order_on_the_way_to_a_server(writers, new_writer, tmp_path):
+def test_commands_keep_their_order_on_the_way_to_a_server(
+    writers, new_writer, tmp_path, monkeypatch
+):
+    async def send(command):  # requests overtake each other
+        await asyncio.sleep(next(delays_s))
+        return await usual(command)
+
     client = new_writer(f"unix:{tmp_path}/data/.connect/node")
+    usual, delays_s = client.queue.sender._send_over_grpc, itertools.cycle([0.002, 0])
+    monkeypatch.setattr(client.queue.sender, "_send_over_grpc", send)
 
     outcomes = client.note([*range(60), -1, 60], return_exceptions=True)
 
@@ -300,7 +308,7 @@ def test_after_an_unknown_outcome_nothing_more_is_sent_or_read(
         await send(commands[:2])
         return [ProposalOutcomeUnknown("the state is rebuilt")] * len(commands)
 
-    writer, numbers = new_writer().serve(), itertools.count()
+    writer, numbers = new_writer().serve(), iter(range(10_000))
     spoiled = spoil_attempt(monkeypatch, writer, lose)
 
     error = writer.failing(numbers, return_exceptions=return_exceptions)
@@ -368,7 +376,7 @@ def test_a_command_that_was_overtaken_is_not_repeated(writers, monkeypatch, is_k
     other = writers[1]
     spoil_attempt(monkeypatch, other, skip_first)
 
-    error = other.failing(itertools.count())
+    error = other.failing(range(5000))
 
     ran = [at for at, one in enumerate(error.outcomes) if not isinstance(one, Exception)]
     assert other.read() == ran != [*range(len(ran))]
@@ -393,10 +401,10 @@ def test_expired_sessions_among_live_ones_stop_no_batch(writers):
 @pytest.mark.parametrize("error", [CommitLogError, ProposalOutcomeUnknown])
 @pytest.mark.usefixtures("steady_sizes")
 def test_a_failed_append_amid_an_attempt_keeps_the_order(writers, monkeypatch, error):
-    """The node needs several appends for each attempt, and every seventh of them fails."""
+    """The node needs several appends for each attempt, and every fifth of them fails."""
 
     async def append(batch):
-        if next(appends) % 7 == 6 and next(failures) < 4:
+        if next(appends) % 5 == 3 and next(failures) < 4:
             return batch.fail(error("the servers do not answer"))
         return await usual(batch)
 
