@@ -7,6 +7,11 @@ INSTALLED := $(VENV)/installed.txt
 UV := .venv-uv/bin/uv
 PLUGINS := $(wildcard plugins/*)
 ROCKSDB := plugins/dengine-sm-rocksdb
+FREE_THREADED = $(shell $(PYTHON) -c 'import sys; print("yes" * ("t" in sys.abiflags))')
+# The locked packages that have no wheels for free-threaded Python, or need one that has none.
+NEED_THE_GIL := btrees gevent grpcio lmdb persistent psycopg-binary zodb zope-deferredimport zope-proxy
+LEFT_OUT = [a-z-]*rocks $(if $(FREE_THREADED),$(NEED_THE_GIL))
+LEFT_OUT_PLUGINS = $(ROCKSDB) $(if $(FREE_THREADED),plugins/dengine-sm-lmdb)
 PROJECTS := '.[dev]' $(PLUGINS:%='%[test]')
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 INSTALL_LOCKED = $(PIP_INSTALL) --require-hashes --no-build-isolation
@@ -21,7 +26,7 @@ PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS)
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-kernel test-slow test-python bytecode test-all test-latest test-lowest docs reference bench mutants types lint format lock upgrade proto clean
+.PHONY: run test test-kernel test-slow test-python test-threads bytecode test-all test-latest test-lowest docs reference bench mutants types lint format lock upgrade proto clean
 
 # `make run BACKEND=lmdb` for another backend.
 run: $(INSTALLED)
@@ -45,6 +50,18 @@ test-python: $(INSTALLED)
 	$(PYTEST) -m 'not slow' tests/application tests/connect/test_connect.py \
 	  tests/simple/test_plain.py tests/simple/test_simple_names.py \
 	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _ways_to_call)
+
+# The fast tests that depend most on threads and reference counts, for free-threaded Python:
+# `make test-threads PYTHON=python3.14t VENV=.venv-3.14t`.
+THREAD_TESTS := tests/test_free_threading.py tests/storage/test_memory.py tests/application/tasks \
+  $(patsubst %,tests/application/containers/test_%.py,differential in_place row_cache row_shortcuts) \
+  $(patsubst %,tests/application/runtime/test_%.py,calls commands_and_queries commit_path) \
+  $(patsubst %,tests/connect/test_%.py,connect dropped_connections) \
+  $(patsubst %,tests/connect/custom/test_custom_%.py,calls local_queries) \
+  $(patsubst %,tests/connect/serving/test_%.py,decimal_context unawaited_calls) \
+  tests/connect/local_queries/test_local_queries.py plugins/dengine-sm-sqlite/tests/test_sqlite.py
+test-threads: $(INSTALLED)
+	$(PYTEST) -m 'not slow' $(THREAD_TESTS)
 
 # Compiles what the tests import; otherwise every worker does, at the same time.
 bytecode: $(INSTALLED)
@@ -136,10 +153,12 @@ $(INSTALLED): requirements/build.txt requirements/dev.txt pyproject.toml $(PLUGI
 	$(PYTHON) -m venv --clear $(VENV)
 	$(PIP_INSTALL) --require-hashes -r requirements/build.txt
 	@# RocksDB's bindings have no wheels for the newest Python, so they come last, and may fail.
-	sed '/^[a-z-]*rocks/,/# via/d' requirements/dev.txt >$(VENV)/without-rocksdb.txt
-	$(INSTALL_LOCKED) -r $(VENV)/without-rocksdb.txt
-	$(INSTALL_OURS) -e . $(patsubst %,-e %,$(filter-out $(ROCKSDB),$(PLUGINS)))
-	@if $(INSTALL_LOCKED) -r requirements/dev.txt 2>$(VENV)/rocksdb.log; then \
+	sed $(LEFT_OUT:%=-e '/^%/,/# via/d') requirements/dev.txt >$(VENV)/with-wheels.txt
+	$(INSTALL_LOCKED) -r $(VENV)/with-wheels.txt
+	$(INSTALL_OURS) -e . $(patsubst %,-e %,$(filter-out $(LEFT_OUT_PLUGINS),$(PLUGINS)))
+	@if [ -n "$(FREE_THREADED)" ]; then \
+	  echo "Free-threaded Python: continuing without LMDB and RocksDB"; \
+	elif $(INSTALL_LOCKED) -r requirements/dev.txt 2>$(VENV)/rocksdb.log; then \
 	  echo "Installing $(ROCKSDB)"; $(INSTALL_OURS) -e $(ROCKSDB); \
 	else \
 	  echo "RocksDB's binding did not install (see $(VENV)/rocksdb.log); continuing without it"; \

@@ -33,8 +33,10 @@ collect_ignore = [f"plugins/dengine-sm-{name}" for name in _MISSING_BACKENDS]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Ignore what Hypothesis says about its own generator on the newest Pythons."""
+    """Ignore what dependencies say about themselves on some Pythons."""
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+    # Without a wheel, as on free-threaded Python, a dependency of the NATS plugin says it is slow.
+    config.addinivalue_line("filterwarnings", "ignore:As the c extension couldn't be imported")
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
