@@ -13,7 +13,6 @@ of a task may therefore go uncounted.
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -25,6 +24,16 @@ ALONE_AFTER, PARKED_AFTER = 2, 3
 """A task runs alone once the process has died during it `ALONE_AFTER` times, and is quarantined
 after `PARKED_AFTER` deaths. A single death changes nothing, because a deploy may have caused it.
 """
+_ROOM = 1024
+"""The bytes that the note's file has for the running tasks, which is enough for 30 of them."""
+
+
+class _Descriptor(int):
+    """A file descriptor that stays open while any thread refers to it, and so may be writing."""
+
+    def __del__(self) -> None:
+        with suppress(OSError):
+            os.close(self)
 
 
 class TaskNote:
@@ -32,15 +41,15 @@ class TaskNote:
 
     A lone node keeps the list in a file. The file is not synced: it has to outlive only a killed
     process, and losing it costs more attempts. The caller lets one thread at a time change the
-    note. Changes reach the file with `flush`, which any thread may call, so that one write serves
-    all changes since the last write.
+    note. Changes reach the file with `flush`, which any thread may call at any time.
 
     Args:
         path: the path of the file; None if the note is kept in the log.
     """
 
     def __init__(self, path: Path | None) -> None:
-        self._path, self._fd = path, -1
+        self._path = path
+        self._fd: _Descriptor | None = None
         self.deaths: dict[Any, tuple[int, int]] = {}
         """For each unfinished task's key: how often the process has died during the task, and the
         digest of the task's code at that time.
@@ -49,10 +58,15 @@ class TaskNote:
         """The encoded items of the file, by task key. A running task counts one more death here, in
         case the process dies.
         """
-        self._is_changed, self._writing = False, threading.Lock()
         if path is not None:
             with suppress(OSError, ValueError, TypeError):
                 self.load(split_first(path.read_bytes())[0])
+        self._content = bytearray(sum(map(len, self._encoded.values())) + _ROOM)
+        """What the file should hold. It is changed in place, so that a write which is delayed still
+        stores the newest note. Writers thus need no lock, in which they would all queue up while
+        its holder waits for the GIL. A write during a change may store a part of it, until the
+        `flush` that follows the change.
+        """
 
     def load(self, noted: Iterable[Sequence[Any]]) -> None:
         """Replace the counts of deaths by those that an earlier task runner has noted."""
@@ -78,37 +92,33 @@ class TaskNote:
         """Note that a task begins; it may run after the next `flush`."""
         if self._path is not None:
             self._encoded[key] = encode([key, self.deaths.get(key, (0, 0))[0] + 1, code])
-            self._is_changed = True
+            self._update_content()
 
     def forget(self, key: Any) -> None:
         """Note that a task has ended, or is gone."""
         self.deaths.pop(key, None)
         if self._encoded.pop(key, None):
-            self._is_changed = True
+            self._update_content()
+
+    def _update_content(self) -> None:
+        if self._path is not None:
+            # This is a CBOR array of indefinite length, so leftovers of a longer one are not read.
+            data = b"".join([b"\x9f", *self._encoded.values(), b"\xff"])
+            self._content[: len(data)] = data
+            if self._fd is None:
+                with suppress(OSError):
+                    self._fd = _Descriptor(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600))
 
     def flush(self) -> None:
         """Return when the file has all changes that were made before this call."""
-        # The lock is taken even if nothing is marked as changed, because another thread may still
-        # be writing this caller's change.
-        with self._writing:
-            if self._is_changed and self._path is not None:
-                # The flag is cleared before the copy, so that no later change is missed.
-                self._is_changed = False
-                # This is a CBOR array of indefinite length, so leftovers of a longer array in the
-                # file are not read.
-                data = b"".join([b"\x9f", *self._encoded.copy().values(), b"\xff"])
-                with suppress(OSError):
-                    if self._fd < 0:
-                        self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
-                    os.pwrite(self._fd, data, 0)
+        if (fd := self._fd) is not None:
+            with suppress(OSError):
+                os.pwrite(fd, self._content, 0)
 
     def close(self) -> None:
         """Close the file at an orderly stop, without counting a death for tasks that still run."""
-        with self._writing:
+        if self._fd is not None:
             self._encode_deaths()
-            self._is_changed |= self._fd >= 0
-        self.flush()
-        with self._writing:
-            if self._fd >= 0:
-                os.close(self._fd)
-            self._fd, self._path = -1, None
+            self._update_content()
+            self.flush()
+        self._fd = self._path = None

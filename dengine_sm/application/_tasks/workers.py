@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -68,7 +69,12 @@ class _Running:
     """
     is_missing: bool = False
     is_last: bool = False
-    pause_ms: int = 0
+    delays: tuple[timedelta, timedelta] | None = None
+    """The first and the longest pause between the task's attempts, once its function is found."""
+
+    def pause_ms(self) -> int:
+        """Return the pause after this attempt has failed; 0 for the default back-off."""
+        return backoff_ms(self.pending.failures, *self.delays) if self.delays else 0
 
 
 class LoopBlockedError(Exception):
@@ -278,7 +284,7 @@ class Attempts:
         TASK_ORIGINS.set(origins_for_task(call))
         running.timeout_s = task.timeout.total_seconds()
         running.is_last = running.pending.failures + 1 >= (task.attempts or float("inf"))
-        running.pause_ms = backoff_ms(running.pending.failures, *task._delays)
+        running.delays = task._delays
         CURRENT.set(running.pending)
         TASK_CALLS.set(running.calls)
         if inspect.isawaitable(result := task(**arguments)):
@@ -332,10 +338,12 @@ class Attempts:
             self._note.forget(key)
             if running.is_missing:
                 self.missing[key] = running.pending.name, str(error)
+            elif error is None:
+                self.outcomes[key] = None, 0, 0
             elif is_deferred:
                 self.outcomes[key] = text, DEFERRED, 0
             else:
-                self.outcomes[key] = text, FAILED * is_final, running.pause_ms
+                self.outcomes[key] = text, FAILED * is_final, running.pause_ms()
         one = running.pending
         if error is not None:
             # The note is written first, because logging may take long, and a death meanwhile is not

@@ -7,17 +7,22 @@ import os
 import random
 import threading
 import time
+from pathlib import Path
 from types import SimpleNamespace
 from uuid import UUID
 
+import psutil
 import pytest
 from support.applications import node_of
 
 from dengine_sm import Machine, after_commit, command, task
+from dengine_sm._base.codec import encode
 from dengine_sm.application import run_tasks
-from dengine_sm.application._model.tasks import _uuid_of
+from dengine_sm.application._model.tasks import FAILED, TASK_REPORT, Tasks, _uuid_of
 from dengine_sm.application._runtime import executor
 from dengine_sm.application._tasks.crash_loop import TaskNote
+from dengine_sm.application._tasks.workers import AT_ONCE
+from dengine_sm.storage._overlay import Overlay
 
 clocks = {"wall": 0.0, "cpu": 0.0}
 
@@ -66,7 +71,6 @@ def test_one_write_notes_an_end_and_the_next_beginning(tmp_path, monkeypatch):
     note.forget(2)
     note.begin((5, 1), 8)
     note.flush()
-    note.flush()
 
     assert (len(writes), TaskNote(path).deaths) == (3, {(5, 1): (2, 8)})
     note.close()
@@ -74,26 +78,67 @@ def test_one_write_notes_an_end_and_the_next_beginning(tmp_path, monkeypatch):
     first.close()
 
 
-def test_a_task_is_in_the_file_before_it_runs_whichever_thread_writes(tmp_path):
-    note, lock, unnoted = TaskNote(path := tmp_path / "TASKS"), threading.Lock(), []
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_delayed_write_holds_up_no_other_and_stores_the_newest_note(
+    tmp_path, monkeypatch, closes
+):
+    note, pwrite = TaskNote(path := tmp_path / "TASKS"), os.pwrite
+    is_delayed, may_write, written = threading.Event(), threading.Event(), []
 
-    def serve(first):
-        for key in range(first, first + 25):
-            with lock:
-                note.begin(key, 7)
-            note.flush()
-            with note._writing:  # a read beside a write could see a part of each note
-                unnoted.extend({key} - TaskNote(path).deaths.keys())
-            with lock:
-                note.forget(key)
+    def delayed(fd, *args):
+        if threading.current_thread() is writer:
+            is_delayed.set()
+            may_write.wait()
+        pwrite(fd, *args)
+        written.append(int(fd))
 
-    threads = [threading.Thread(target=serve, args=[100 * one]) for one in range(8)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    monkeypatch.setattr(os, "pwrite", delayed)
+    note.begin(1, 7)
+    (writer := threading.Thread(target=note.flush, daemon=True)).start()
+    is_delayed.wait()
+    note.begin(2, 7)
+    note.flush()
+    if closes:
+        note.close()
+    may_write.set()
+    writer.join()
+
+    assert len(written) == 2 + closes
+    assert TaskNote(path).deaths == ({} if closes else {1: (1, 7), 2: (1, 7)})
     note.close()
-    assert not unnoted
+    assert path not in [Path(one.path) for one in psutil.Process().open_files()]
+
+
+def test_the_note_has_room_for_all_running_tasks_beside_earlier_deaths(tmp_path):
+    earlier = [[number, 1, 7] for number in range(500)]
+    (path := tmp_path / "TASKS").write_bytes(encode(earlier))
+    note = TaskNote(path)
+    with memoryview(note._content):  # as during a write, when the content cannot grow
+        for number in range(AT_ONCE):
+            note.begin((FAILED, FAILED + number), 2**32 - 1)
+    note.flush()
+
+    assert len(TaskNote(path).deaths) == len(earlier) + AT_ONCE
+    note.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_tasks_that_succeed_together_leave_the_same_rows_as_one_by_one(seed):
+    rng, machine = random.Random(seed), Worker()
+    for _ in range(200):
+        machine.schedule(False)
+    together, single = (Overlay(machine.__scope__.own) for _ in range(2))
+    left = rng.sample(range(1, 201), 200) if seed else [*range(1, 201)]
+    while left:
+        count = rng.choice([1, 5, 60])
+        done, left = left[:count], left[count:]
+        outcomes = [[key, None, 0, 0] for key in [*done, done[0], 999]]  # two are already gone
+        Tasks(together).report(TASK_REPORT + encode(["", outcomes]), 0)
+        for key in done:
+            Tasks(single).delete(key)
+
+        assert together.changes == single.changes
+        assert [*Tasks(together).new] == sorted(left)
 
 
 @pytest.mark.parametrize(
