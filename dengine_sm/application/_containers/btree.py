@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
-from itertools import chain, pairwise, repeat
+from itertools import chain, filterfalse, pairwise, repeat
 from struct import Struct
 from typing import TypeAlias
 
@@ -194,13 +194,18 @@ class Tree:
         if entries:
             self._set(_ROOT, encode((entries[1:] if children else entries, children)))
 
-    def remove(self, entry: bytes) -> None:
-        """Remove an entry, if it is there."""
-        path, number, _, entries = self._descend(entry)
-        if entry not in entries:
-            return
-        entries = [*entries]
-        entries.remove(entry)
+    def remove(self, *entries: bytes) -> None:
+        """Remove the entries that are there; each leaf is written at most once."""
+        left = {*entries}
+        for entry in entries:
+            if entry in left:
+                path, number, _, stored = self._descend(entry)
+                if entry in stored:
+                    self._shrink(path, number, [*filterfalse(left.__contains__, stored)])
+                    left.difference_update(stored)
+
+    def _shrink(self, path: list[_Step], number: int, entries: list[bytes]) -> None:
+        """Store what is left of the leaf at the end of a path, and delete the empty pages."""
         children: list[int] = []
         while not (entries or children):
             self._set(number, None)

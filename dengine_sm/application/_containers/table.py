@@ -390,6 +390,20 @@ class Table(MappingContainer[K, V]):
         if self._identity_map is not None:
             self._identity_map.take((self._key, sort))
 
+    def _pop_all(self, keys: Iterable[K]) -> list[V]:
+        """Delete the items that have one of some keys, in one change; return their values.
+
+        This is for the node's own tables, which have no indexes and generate no keys.
+        """
+        found = {sort: row for sort, row in map(self._find, keys) if row is not None}
+        if found:
+            length, trees, unready = self._read_header()
+            changes = Changes.fromkeys(item_key(trees[""], sort) for sort in found)
+            self._tree(trees[""], changes).remove(*found)
+            changes[self._key] = _header(length - len(found), trees, unready)
+            self._rows.update(changes)
+        return [self._values.unpack(decode_prefix(row)[1]) for row in found.values()]
+
     def _change(
         self,
         sort: bytes,

@@ -614,7 +614,13 @@ class Tasks:
             self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS * (not gives_up)])})
             if deaths != self.deaths():
                 self._rows.update({TASK_DEATHS: encode(deaths) if deaths else None})
+        # Most tasks succeed at their first attempt, and are neighbours in their table.
+        succeeded = [key for key, error, *_ in outcomes if type(key) is int and error is None]
+        for id, *_ in self.new._pop_all(succeeded):
+            self._delete_trace(id)
         for key, error, *rest in outcomes:
+            if type(key) is int and error is None:
+                continue
             verdict, pause_ms = [*rest, 0, 0][:2]
             number, key = (key, key) if type(key) is int else (key[1], tuple(key))
             was_parked, is_parked = state_of(key) == "parked", verdict >= PARKED
