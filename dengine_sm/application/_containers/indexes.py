@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
 from enum import Enum
 from itertools import chain, product
 from types import NoneType
 from typing import Any, TypeAlias
+from uuid import UUID
 
 import attrs
 
@@ -41,6 +44,8 @@ Keys: TypeAlias = dict[bytes, bool]
 
 _SEVERAL = frozenset([list, set, frozenset])
 _PLAIN = frozenset([int, str])
+_SCALARS = _PLAIN | {bool, bytes, date, datetime, Decimal, float, UUID}
+"""Common classes whose values have one entry in an index, and contain no enum member or None."""
 """The classes whose values give their sort keys directly, with no enum or named tuple to convert.
 """
 _NONE = sort_key(None)
@@ -158,6 +163,8 @@ class Order:
             return {sort_key(parts[0]): self.is_unique}
         if self.is_compound and _PLAIN.issuperset(map(type, parts)):
             return {plain_tuple_key(parts): self.is_unique}
+        if _SCALARS.issuperset(map(type, parts)):
+            return {sort_key(tuple(parts) if self.is_compound else parts[0]): self.is_unique}
         rows: Iterable[Sequence[Any]] = [parts]
         if not _SEVERAL.isdisjoint(map(type, parts)):
             rows = product(*(one if type(one) in _SEVERAL else [one] for one in parts))

@@ -77,6 +77,8 @@ def sort_key(value: Any) -> bytes:
         return _SHORT_STARTS[len(digits)] + digits.rstrip(b"0") + b"\0"
     if type(value) is tuple:
         return b"%b%b\0" % (TUPLE, b"".join(map(sort_key, value)))
+    if type(value) is date or type(value) is datetime:
+        return _time(value)
     if type(value) is not str and isinstance(value, Enum):
         return b"\x40" + sort_key(_names_in(value) if isinstance(value, Flag) else value.name)
     if isinstance(value, str):

@@ -25,7 +25,7 @@ def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
         changed = change(type_.members[name], inner)
         return changed if inner is data else {f"|{name}": changed}
     if isinstance(type_, Structure) and type(data) is dict:
-        parts = {type_.keys[name]: one for name, one in type_.attributes.items()}
+        parts = _parts_of(type_)
         return {key: change(parts[key], one) if key in parts else one for key, one in data.items()}
     if not isinstance(type_, Collection) or type(data) is not list:
         return data
@@ -33,6 +33,11 @@ def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
         return [[*map(change, type_.parts, pair)] for pair in data]
     types = [*type_.parts] * len(data) if type_.is_open else type_.parts
     return [*map(change, types, data)] if len(types) == len(data) else data
+
+
+@lru_cache(4096)
+def _parts_of(type_: Structure) -> dict[str, Type]:
+    return {type_.keys[name]: one for name, one in type_.attributes.items()}
 
 
 def fitted(type_: Type, data: Any) -> Any:
@@ -65,8 +70,8 @@ def without_zones(type_: Type, data: Any) -> Any:
 
 def without_defaults(type_: Type, data: Any) -> Any:
     """Return an argument's data without the names of time zones, and without default values."""
-    if type_.kind == "datetime":
-        return without_zone(data)
+    if isinstance(type_, Scalar):
+        return without_zone(data) if type_.kind == "datetime" else data
     if isinstance(type_, Structure) and type(data) is dict:
         defaults, keys = _defaults_of(type_), type_.keys.values()
         data = {
@@ -89,8 +94,9 @@ def canonical(type_: Type, data: Any, tags: list[str]) -> Any:
         if name in type_.members:
             tags += [name] * (inner is not data)
             return canonical(type_.members[name], inner, tags)
-    if isinstance(type_, Scalar) and type_.kind in ("bool", "int", "float", "Decimal"):
-        return identity(call_codec(type_).decode(data))
+    if isinstance(type_, Scalar):
+        is_number = type_.kind in ("bool", "int", "float", "Decimal")
+        return identity(call_codec(type_).decode(data)) if is_number else data
     data = _mapped(type_, data, lambda part, one: canonical(part, one, tags))
     is_set = type_.kind in ("set of any", "frozenset of any")
     return sorted(data, key=repr) if is_set else data
