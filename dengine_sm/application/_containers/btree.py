@@ -247,6 +247,11 @@ class Tree:
             self._store(number, (bounds, children))
         return least
 
+    def highest(self) -> bytes:
+        """Return the highest entry; empty if there is none."""
+        entries = self._descend(END)[3]
+        return entries[-1] if entries else b""
+
     def walk(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
         """Return an iterator of the entries with `start <= entry < stop`."""
         return chain.from_iterable(self._leaves(_ROOT, start, stop, -1 if reverse else 1))

@@ -355,7 +355,7 @@ class Table(MappingContainer[K, V]):
         waiting = cast("Additions | None", rows.deferred.get(prefix))
         if waiting and waiting.highest() >= sort:
             return True
-        return any(Tree(prefix, rows.get, {}, rows.fail).walk(sort, END))
+        return Tree(prefix, rows.get, {}, rows.fail).highest() >= sort
 
     def _has_numbers(self) -> bool:
         return [one.kind for types in self._orders[""].types for one in types] == ["int"]
