@@ -514,6 +514,14 @@ class Tasks:
         """Yield the key and the row of each task, the failing tasks first."""
         return chain(self.failing.items(), self.new.items())
 
+    def new_from(self, number: int) -> Iterable[tuple[Any, list[Any]]]:
+        """Return the new tasks from a number on; finding that there is none costs one read."""
+        return self.new.range(number) if number <= layout.read(self._rows, TASK_COUNT, 0) else ()
+
+    def failing_until(self, now_ms: int) -> Iterable[tuple[Any, list[Any]]]:
+        """Return the failing tasks that are due; without failing tasks, that costs one read."""
+        return self.failing.range(None, (now_ms + 1,)) if self.failing else ()
+
     def keys_of(self, ids: Iterable[str]) -> dict[str, Any]:
         """Return the key under which each task is stored, by the task's id."""
         wanted = {*ids}

@@ -375,10 +375,8 @@ class TaskRunner:
 
         Failing tasks get at most half of the threads, so that new tasks are not starved.
         """
-        failing = (
-            one for one in tasks.failing.range(None, (now_ms + 1,)) if one[0] not in self._waiting
-        )
-        rows = chain(islice(failing, AT_ONCE // 2), tasks.new.range(self._next_new))
+        failing = (one for one in tasks.failing_until(now_ms) if one[0] not in self._waiting)
+        rows = chain(islice(failing, AT_ONCE // 2), tasks.new_from(self._next_new))
         return (row for row in rows if row[0] not in self._attempts.keys)
 
     async def _report(self) -> None:
