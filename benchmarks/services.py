@@ -8,6 +8,9 @@ Needs the `dev` and `bench` extras, the PostgreSQL plugin and the server's progr
 A booking stores an idempotency key, a ticket with two indexes and an outbox entry in one synced
 commit; its receipt is then written to a file. In each round, 100 clients make 1,000 bookings, and
 the round ends with the last receipt.
+
+One worker is also measured as the client of a process that only serves, which runs the node and the
+tasks. The peer is the same in that row, with one worker.
 """
 
 from __future__ import annotations
@@ -24,8 +27,8 @@ import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import date, timedelta
 from functools import partial
 from importlib.util import find_spec
@@ -140,12 +143,41 @@ def _free_port() -> int:
 
 
 @contextmanager
+def _python(
+    arguments: str, folder: Path, settings: Mapping[str, str], ready: str, count: int = 1
+) -> Iterator[int]:
+    """Run Python in a folder; yield its process id once it has logged `ready` `count` times."""
+    with tempfile.NamedTemporaryFile("a", dir=folder) as file:
+        command, log = [sys.executable, *arguments.split()], Path(file.name)
+        child = subprocess.Popen(command, cwd=folder, env={**os.environ, **settings}, stderr=file)
+        try:
+            deadline = time.monotonic() + _PATIENCE_S
+            while log.read_text().count(ready) < count:
+                assert child.poll() is None and time.monotonic() < deadline, log.read_text()
+                time.sleep(0.1)
+            yield child.pid
+        finally:
+            child.terminate()
+            child.wait()
+
+
+@contextmanager
 def _serve(
-    app: str, workers: int, root: Path, database_url: str = "", others: Sequence[int] = ()
+    app: str,
+    workers: int,
+    root: Path,
+    database_url: str = "",
+    others: Sequence[int] = (),
+    *,
+    serves_apart: bool = False,
 ) -> Iterator[_Service]:
-    with tempfile.TemporaryDirectory(dir=root) as name:
-        port, log, mail = _free_port(), Path(name, "log"), Path(name, "mail")
-        mail.mkdir()
+    """Run an application under uvicorn; with `serves_apart`, beside a process that only serves."""
+    with ExitStack() as stack:
+        folder, port = (
+            Path(stack.enter_context(tempfile.TemporaryDirectory(dir=root))),
+            _free_port(),
+        )
+        (mail := folder / "mail").mkdir()
         paths = [str(_ROOT), str(_ROOT / "examples"), os.environ.get("PYTHONPATH", "")]
         settings = {
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),
@@ -154,19 +186,16 @@ def _serve(
             "TICKETS_DATABASE": database_url,
         }
         options = f"--port {port} --workers {workers} --loop uvloop --http httptools"
-        command = [sys.executable, "-m", "uvicorn", app, "--no-access-log", *options.split()]
-        with log.open("w") as file:
-            server = subprocess.Popen(command, cwd=name, env=os.environ | settings, stderr=file)
-        try:
-            deadline = time.monotonic() + _PATIENCE_S
-            while log.read_text().count("Application startup complete") < workers:
-                assert server.poll() is None and time.monotonic() < deadline, log.read_text()
-                time.sleep(0.1)
-            time.sleep(0.1)  # a single worker listens after that line
-            yield _Service(port, mail, [server.pid, *others])
-        finally:
-            server.terminate()
-            server.wait()
+        ready = "Application startup complete"
+        if serves_apart:
+            service = _python("-m benchmarks.services_process", folder, settings, "serving")
+            others = [*others, stack.enter_context(service)]
+            # Without its lifespan, the worker does not call `serve()`, and so is a client.
+            options, ready = f"{options} --lifespan off", "Uvicorn running"
+        uvicorn = f"-m uvicorn {app} --no-access-log {options}"
+        pid = stack.enter_context(_python(uvicorn, folder, settings, ready, workers))
+        time.sleep(0.1)  # a single worker listens after its startup
+        yield _Service(port, mail, [pid, *others])
 
 
 @contextmanager
@@ -205,14 +234,17 @@ def run(
     except ConfigError as exc:
         print(exc)
         return
-    for workers in worker_counts:
+    rows = [(f"bookings, --workers {one}", one, False) for one in worker_counts]
+    if 1 in worker_counts:
+        rows.append(("bookings, a process that only serves", 1, True))
+    for title, workers, serves_apart in rows:
         with (
             _postgres(directory) as (url, pid),
             _serve("benchmarks.services_postgres:app", workers, directory, url, [pid]) as other,
-            _serve("tickets.api:app", workers, directory) as ours,
+            _serve("tickets.api:app", workers, directory, serves_apart=serves_apart) as ours,
         ):
             rounds = partial(ours.sell, bookings), partial(other.sell, bookings)
-            compare(f"bookings, --workers {workers}", *rounds, "SQLAlchemy on PostgreSQL")
+            compare(title, *rounds, "SQLAlchemy on PostgreSQL")
             print(f"  ours: {ours.costs()}\n  PostgreSQL: {other.costs()}", flush=True)
 
 
