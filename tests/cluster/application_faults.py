@@ -17,6 +17,7 @@ import sys
 import time
 from contextlib import AsyncExitStack, suppress
 from functools import partial
+from importlib.util import find_spec
 from itertools import count
 
 import attrs
@@ -196,4 +197,4 @@ async def run(cluster, wrong, figures):
 
 
 if __name__ == "__main__":
-    main(__doc__, run, ["file", "sqlite", "rocksdb"])
+    main(__doc__, run, ["file", "sqlite", "rocksdb" if find_spec("dengine_sm_rocksdb") else "file"])

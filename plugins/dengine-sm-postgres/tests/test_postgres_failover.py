@@ -9,6 +9,7 @@ import signal
 import pytest
 from dengine_sm_postgres._local import programs
 from postgres_machinery import giving_up_after, until
+from psycopg import pq
 
 from dengine_sm import CommitLogError, DataLossError, ProposalOutcomeUnknown
 from dengine_sm.kv import Put, encode_command
@@ -113,6 +114,7 @@ async def test_a_node_goes_on_after_pg_upgrade_has_reset_the_timeline(pair, tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(pq.version() < 170_000, reason="needs libpq 17 to cancel a statement")
 async def test_calls_that_were_given_up_keep_no_connection(pair, tmp_path):
     primary, standby = pair.servers
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event IN ('SyncRep', 'advisory')"
