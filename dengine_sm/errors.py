@@ -61,8 +61,9 @@ class BatchError(DEngineError):
 
     `outcomes` has an item for each command that was read, in order: what `execute` would have
     returned, or the exception that it would have raised. The command of a `ClientError` has not
-    run if `outcome_known` is true. The error's `__cause__` is the exception of the input if that
-    has raised one, and otherwise the first exception in `outcomes`.
+    run if `outcome_known` is true; otherwise it may have run, or may still run. The error's
+    `__cause__` is the exception of the input if that has raised one, and otherwise the first
+    exception in `outcomes`.
     """
 
     def __init__(self, message: str, outcomes: list[Any]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from queue import Empty, SimpleQueue
@@ -11,7 +12,7 @@ from typing import Any
 from dengine_sm._base.loop_thread import limit_of, too_late
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
-from dengine_sm._connect.calls.errors import closed, failure
+from dengine_sm._connect.calls.errors import failure
 from dengine_sm._connect.calls.series import GROWTH, Series
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import BatchError, ClientError, DEngineError
@@ -47,6 +48,8 @@ class SeriesCaller:
         self._open: dict[Call, int] = {}
         """The calls without an outcome, each with its position in `_outcomes`."""
         self._open_bytes = 0
+        self._read_s = -math.inf
+        """When the latest command was read."""
         self._is_read = False
         """Whether the input was read to its end."""
         self._input_error: Exception | None = None
@@ -115,6 +118,9 @@ class SeriesCaller:
         series = self._series
         if self._is_read or series.is_stopped or self._input_error is not None:
             return False
+        # Only a wait can time out, and a slow input might never fill the room for reading ahead.
+        if series.is_under_way and self._read_s > series.progress_s + self._timeout_s / 4:
+            return False
         count = len(self._open)
         has_room = count < _MOST_CALLS and self._open_bytes < _MOST_BYTES
         return has_room and count <= (GROWTH + 1) * series.size
@@ -136,9 +142,7 @@ class SeriesCaller:
         self._open[call] = len(outcomes)
         self._open_bytes += len(call.command)
         outcomes.append(None)
-        # A caller with a slow input may never have to wait, so the time limit is also checked here.
-        if series.is_under_way and call.began_s > series.progress_s + self._limit_s:
-            self._time_out()
+        self._read_s = call.began_s
         self._queue.add_to(series, call)
 
     def _must_wait(self) -> bool:
@@ -174,12 +178,10 @@ class SeriesCaller:
         self._open.clear()
 
     def _left_behind(self, call: Call) -> ClientError:
+        text, code = "the batch has stopped after an earlier command had failed", "ABORTED"
         if self._queue.is_closing:
-            return closed(is_known=not call.may_have_run)
-        text = "the batch has stopped before the command " + (
-            "had a result" if call.may_have_run else "ran"
-        )
-        return failure(text, "ABORTED", is_known=not call.may_have_run)
+            text, code = "the connection was closed, or has begun or stopped serving", "CLOSED"
+        return failure(text, code, is_known=not call.may_have_run)
 
     def _conclusion(self, return_exceptions: bool) -> list[Any]:
         """Return the outcomes, or raise `BatchError`."""

@@ -12,6 +12,7 @@ import pytest
 from connect.election_clock import worker_state
 from connect.variants import finished
 from support.polling import skip_time, until, until_async
+from support.ports import free_port
 from support.urls import url as url
 
 from dengine_sm import (
@@ -19,6 +20,7 @@ from dengine_sm import (
     ClientError,
     DeployPending,
     Machine,
+    NodeConfig,
     Rejected,
     SimpleStateMachine,
     UnsupportedError,
@@ -28,6 +30,8 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._connect.calls import sender, series
+from dengine_sm._connect.calls.series_caller import SeriesCaller
+from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown
 from dengine_sm.node._internal import core_of
 
@@ -234,6 +238,16 @@ def test_commands_keep_their_order_on_the_way_to_a_server(
 
     assert isinstance(outcomes.pop(60), Rejected)
     assert (outcomes, client.read()) == (counting(61), [*range(61)])
+
+
+@only_blocking
+@pytest.mark.parametrize("machine", [Journal])
+@pytest.mark.usefixtures("steady_sizes")
+def test_a_server_with_a_small_limit_for_requests_takes_a_batch(new_writer, tmp_path):
+    server = ServerSection(listen=f"127.0.0.1:{free_port()}", max_request_bytes=1024)
+    new_writer(NodeConfig(node=NodeSection(data_dir=tmp_path / "data"), server=server)).serve()
+
+    assert new_writer(server.listen).note(range(120)) == counting(120)
 
 
 @only_blocking
@@ -488,22 +502,26 @@ def test_a_waiting_batch_without_progress_times_out(new_writer):
 
 
 @pytest.mark.usefixtures("moved_clock")
-def test_a_batch_with_a_slow_input_times_out_too(new_writer):
+def test_a_slow_input_is_not_read_on_without_progress(new_writer, monkeypatch):
     def numbers():
         yield HOLD
         entered.wait()
         Clock.skipped_s += 31
-        yield from itertools.count()
+        for number in range(10):
+            read.append(number)
+            yield number
 
-    writer = new_writer().serve()
-    error = writer.failing(numbers())
-    gate.set()
+    def must_wait(caller):
+        if (is_waiting := usual(caller)) and not gate.is_set():
+            read.append("wait")
+            gate.set()
+        return is_waiting
 
-    assert [(one.code, one.outcome_known) for one in error.outcomes] == [
-        ("DEADLINE_EXCEEDED", False),
-        ("DEADLINE_EXCEEDED", True),
-    ]
-    assert (writer.note([5]), writer.read()) == ([2], [HOLD, 5])
+    read, usual = [], SeriesCaller._must_wait
+    monkeypatch.setattr(SeriesCaller, "_must_wait", must_wait)
+
+    assert new_writer().serve().note(numbers()) == counting(11)
+    assert read[:3] == [0, "wait", 1]
 
 
 def test_a_batch_without_a_node_times_out_and_has_not_run(new_writer):

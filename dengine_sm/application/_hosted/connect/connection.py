@@ -199,10 +199,12 @@ class Connection(_Base[M], BlockingBase):
 
         The commands share syncs, and are no transaction: other callers' commands may run between
         them, and a rejection or a wrong row does not stop the later ones. Any iterable will do, and
-        it is read at most 2,048 rows ahead. `timeout_s` limits the time in which no command ends.
+        it is read at most 2,048 rows ahead. `timeout_s` limits the wait for the next result. A
+        server at an address answers up to 1,024 commands at once, fewer if the previous were slow.
 
         After a command that the machine could not answer, such as one with an unknown outcome, no
-        more are sent or read.
+        more are sent or read. A `close` or `serve` lets the call go on for a few seconds, and then
+        stops it likewise.
 
         Args:
             call: the command.

@@ -127,10 +127,14 @@ class MachineSender(Sender):
         return send_keyed(self.client, command)
 
     async def _send_in_order(self, commands: Sequence[bytes]) -> Outcomes:
-        """Send commands in one request; one at a time if that is refused for one of them."""
+        """Send commands in one request; one at a time if it is invalid or too large."""
         try:
             return await send_all_keyed(self.client, commands)
         except ClientError as exc:
-            if exc.code != "INVALID_ARGUMENT" or len(commands) == 1:
+            is_refused = exc.outcome_known and exc.code in (
+                "INVALID_ARGUMENT",
+                "RESOURCE_EXHAUSTED",
+            )
+            if not is_refused or len(commands) == 1:
                 raise
         return await super()._send_in_order(commands)
