@@ -7,6 +7,9 @@ A thread that releases the GIL gets it back from a busy thread only after the sw
 for a core misses some, which flatters the figures. So it gets a core to itself, and a row is
 refused if it had under 93% of that core in each of three attempts.
 
+On free-threaded Python, the rows go to a table of their own, with the ratio of the two rates. The
+busy thread needs 80% of its core there, and the benchmark fails if a program turns the GIL on.
+
 Each row has new processes. A command sets one of 100 keys to 100 bytes, and all programs but
 PySyncObj sync it. Needs the `bench` extra, and an idle Linux host with two cores or more.
 """
@@ -40,9 +43,12 @@ from dengine_sm import (
     command,
     connect,
 )
+from dengine_sm._base.platform import IS_FREE_THREADED
 
 _KEYS, _ROUND_S = 100, 3.0
 _LEAST_SHARE, _ATTEMPTS = 0.93, 3
+_LEAST_SHARE_WITHOUT_GIL = 0.8
+"""Without the GIL, a program syncs so often that the disk's interrupts take a part of that core."""
 _PRAGMAS = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
 
 Put = Callable[[int, bytes], object]
@@ -69,6 +75,8 @@ def _only_serve(pipe: Pipe, folder: Path) -> None:
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:-1])
     with connect(Store, folder) as store, store.serve():
         store.execute(b"0=")
+        if IS_FREE_THREADED:
+            require_no_gil()
         pipe.send(None)
         pipe.recv()
 
@@ -137,6 +145,12 @@ def _render(core: int, stop: threading.Event) -> float:
     return (time.thread_time() - cpu_s) / (time.perf_counter() - began_s)
 
 
+def require_no_gil() -> None:
+    """Fail unless this process runs without the GIL."""
+    if not IS_FREE_THREADED or sys._is_gil_enabled():
+        raise SystemExit("the GIL is on, so these would be no figures of free-threaded Python")
+
+
 def _measure(program: str, root: Path, round_s: float) -> tuple[float, float, float]:
     """Return the rate alone, the rate beside the busy thread, and that thread's share of a core."""
     *others, last = sorted(os.sched_getaffinity(0))
@@ -152,6 +166,8 @@ def _measure(program: str, root: Path, round_s: float) -> tuple[float, float, fl
             beside = _rate(put, round_s)
         finally:
             stop.set()
+        if IS_FREE_THREADED:
+            require_no_gil()
         return alone, beside, share.result()
 
 
@@ -159,10 +175,13 @@ def report_row(name: str, measure: Callable[[], tuple[float, float, float]]) -> 
     """Print the first attempt in which the busy thread had its core, and tell if there was one."""
     for _ in range(_ATTEMPTS):
         alone, beside, share = measure()
-        if share >= _LEAST_SHARE:
+        if share >= (_LEAST_SHARE_WITHOUT_GIL if IS_FREE_THREADED else _LEAST_SHARE):
             cells = {"Alone": f"{alone:,.0f}/s", "Beside the thread": f"{beside:,.0f}/s"}
-            intervals = 1 / beside / sys.getswitchinterval()
-            report("busy", name, cells | {"Switch intervals": f"{intervals:.1f}"})
+            if IS_FREE_THREADED:
+                report("busy_without_gil", name, cells | {"Ratio": f"{beside / alone:.2f}"})
+            else:
+                intervals = 1 / beside / sys.getswitchinterval()
+                report("busy", name, cells | {"Switch intervals": f"{intervals:.1f}"})
             return True
         print(f"{name}: refused, because the busy thread had {share:.1%} of a core", flush=True)
     return False

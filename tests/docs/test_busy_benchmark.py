@@ -10,7 +10,9 @@ import pytest
 def busy(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2])
     monkeypatch.setattr("sys.getswitchinterval", lambda: 0.005)
-    return importlib.import_module("benchmarks.busy")
+    module = importlib.import_module("benchmarks.busy")
+    monkeypatch.setattr(module, "IS_FREE_THREADED", False)
+    return module
 
 
 def test_a_row_is_refused_if_the_thread_never_has_its_core(busy, capsys):
@@ -28,3 +30,22 @@ def test_a_row_has_the_first_attempt_that_counts(busy, capsys):
         "ours: refused, because the busy thread had 50.0% of a core",
         "[busy] ours | Alone: 1,000/s | Beside the thread: 20/s | Switch intervals: 10.0",
     ]
+
+
+def test_a_free_threaded_row_has_a_table_of_its_own(busy, capsys):
+    busy.IS_FREE_THREADED = True
+
+    assert busy.report_row("ours", lambda: (1000, 700, 0.8))
+
+    assert capsys.readouterr().out == (
+        "[busy_without_gil] ours | Alone: 1,000/s | Beside the thread: 700/s | Ratio: 0.70\n"
+    )
+
+
+@pytest.mark.parametrize("is_free_threaded", [False, True])
+def test_no_figure_counts_as_free_threaded_while_the_gil_is_on(busy, monkeypatch, is_free_threaded):
+    busy.IS_FREE_THREADED = is_free_threaded
+    monkeypatch.setattr("sys._is_gil_enabled", lambda: True, raising=False)
+
+    with pytest.raises(SystemExit, match="the GIL is on"):
+        busy.require_no_gil()
