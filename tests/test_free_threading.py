@@ -14,6 +14,7 @@ from contextvars import ContextVar
 
 import pytest
 from support.effort import EFFORT
+from support.wallets import node_of
 
 from dengine_sm import Machine, SimpleStateMachine, Table, command, connect, query
 from dengine_sm._base.loop_thread import LoopThread
@@ -175,3 +176,18 @@ async def test_a_background_loop_does_not_keep_the_context_of_its_first_caller()
     await asyncio.to_thread(thread.stop, last())
 
     assert seen == [(None, decimal.DefaultContext.prec)]
+
+
+class Observer(CustomBank):
+    def apply(self, command):
+        return repr(inherited()).encode()
+
+
+async def test_a_custom_machine_does_not_inherit_the_context_of_its_start(tmp_path):
+    """Otherwise the same log would give another state on another build of Python."""
+    REQUEST.set("first")
+    with decimal.localcontext(prec=3):
+        async with node_of(Observer, tmp_path) as node:
+            result = await node.propose(b"look")
+
+    assert result.value == repr((None, decimal.DefaultContext.prec)).encode()

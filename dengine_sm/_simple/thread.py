@@ -19,6 +19,7 @@ from typing import Any, TypeAlias, TypeVar
 from dengine_sm._base.greenlets import is_patched, stay_in
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.short_traceback import one_line
+from dengine_sm._base.threads import start_in_empty_context
 from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
 
 T = TypeVar("T")
@@ -103,7 +104,7 @@ class MachineThread:
         self._thread = threading.Thread(
             target=self._serve, args=[self._calls], name="dengine-sm-machine", daemon=True
         )
-        self._thread.start()
+        start_in_empty_context(self._thread)
         self.is_started = True
 
     def stop(self, last: Callable[[], object]) -> None:
