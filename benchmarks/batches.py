@@ -78,4 +78,4 @@ def run(root: Path) -> None:
             )
             for size in _SIZES
         }
-        report("batches", name, {size: f"{mib:.0f} MiB" for size, mib in peaks.items()})
+        report("batch_memory", name, {size: f"{mib:.0f} MiB" for size, mib in peaks.items()})
