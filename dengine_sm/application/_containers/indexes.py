@@ -44,10 +44,10 @@ Keys: TypeAlias = dict[bytes, bool]
 
 _SEVERAL = frozenset([list, set, frozenset])
 _PLAIN = frozenset([int, str])
-_SCALARS = _PLAIN | {bool, bytes, date, datetime, Decimal, float, UUID}
-"""Common classes whose values have one entry in an index, and contain no enum member or None."""
 """The classes whose values give their sort keys directly, with no enum or named tuple to convert.
 """
+_SCALARS = _PLAIN | {bool, bytes, date, datetime, Decimal, float, UUID}
+"""Common classes whose values have one entry in an index, and contain no enum member or None."""
 _NONE = sort_key(None)
 
 
