@@ -17,39 +17,43 @@ from dengine_sm.errors import ConfigError, QueryError
 _SQLITE_SAYS = "SQLite objects created in a thread"
 
 
-def answer_here(handle_query: Any, query: bytes, end_s: float) -> bytes | None:
-    """Return a machine's answer; None if the machine is busy until the monotonic time `end_s`.
+class LocalQueries:
+    """Answers the queries of one machine in their callers' threads.
 
-    `has_thread(handle_query)` must be true.
-
-    Raises:
-        ConfigError: the machine has a bound connection.
+    Args:
+        handle_query: the machine's method, for which `has_thread` must be true.
     """
-    runner: Runner = handle_query.__self__.runner
-    return runner.thread.call_as_guest(partial(_answer, runner, query), end_s)
 
+    def __init__(self, handle_query: Any) -> None:
+        self._runner: Runner = handle_query.__self__.runner
+        self._unbound: dict[str, Any] = {}
+        """The machine's connections when they were last found to work in any thread."""
+        self.answer = partial(self._runner.thread.call_as_guest, self._answer)
+        """Takes a query and a monotonic time, and returns the answer; None if the machine is busy
+        until then. It raises `ConfigError` if the machine has a bound connection.
+        """
 
-def refuse_bound(handle_query: Any) -> None:
-    """Raise `ConfigError` if a machine has a bound connection; call this outside its thread."""
-    runner: Runner = handle_query.__self__.runner
-    if names := _bound_among(_connections_among(runner.attributes())):
-        raise _refusal(runner, names[0])
+    def refuse_bound(self) -> None:
+        """Raise `ConfigError` if the machine has a bound connection; not for its own thread."""
+        if names := _bound_among(_connections_among(self._runner.attributes())):
+            raise _refusal(self._runner, names[0])
 
-
-def _answer(runner: Runner, query: bytes) -> bytes:
-    # Each query checks anew, because `apply` or `load` may have opened a connection.
-    known = _connections_among(before := runner.attributes())
-    if known and (names := _bound_among(known)):
-        raise _refusal(runner, names[0])
-    try:
-        return runner.answer(query)
-    except QueryError as exc:
-        if _SQLITE_SAYS in str(exc):  # the connection is inside another object
+    def _answer(self, query: bytes) -> bytes:
+        runner = self._runner
+        before = runner.attributes()
+        try:
+            return runner.answer(query)
+        except QueryError as exc:
+            if _SQLITE_SAYS not in str(exc):
+                raise
+            self.refuse_bound()  # it names the attribute, unless another object has the connection
             raise _refusal(runner, "query") from exc.__cause__
-        raise
-    finally:
-        if "sqlite3" in sys.modules and (found := _connections_among(runner.attributes())) != known:
-            _undo_bound(runner, found, before)
+        finally:
+            # Each query checks anew, because `apply`, `load` or the query may have opened one.
+            if "sqlite3" in sys.modules and (found := runner.connections()) != self._unbound:
+                self.refuse_bound()
+                _undo_bound(runner, _connections_among(runner.attributes()), before)
+                self._unbound = found
 
 
 def _undo_bound(runner: Runner, connections: dict[str, Any], before: dict[str, Any]) -> None:

@@ -6,7 +6,6 @@ A local query is the exception: its caller runs it as a guest, while that thread
 from __future__ import annotations
 
 import asyncio
-import decimal
 import os
 import queue
 import threading
@@ -23,6 +22,7 @@ from dengine_sm._base.threads import start_in_empty_context
 from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
 
 T = TypeVar("T")
+Answer: TypeAlias = Callable[[bytes], bytes]
 Reply: TypeAlias = Callable[[Any], object]
 """A callback that gets what a queued function returned or raised; it must not block or raise."""
 OWNER = ContextVar[object]("owner", default=None)
@@ -94,7 +94,7 @@ class MachineThread:
     @property
     def is_current(self) -> bool:
         """Whether the caller runs in the machine's thread, or is its guest."""
-        return threading.current_thread() is self._thread or current.guest_of is self
+        return current.guest_of is self or threading.current_thread() is self._thread
 
     def start(self) -> None:
         """Start the thread, and accept calls."""
@@ -146,13 +146,13 @@ class MachineThread:
         self.begin(function, outcomes.put)
         return _result(outcomes.get())
 
-    def call_as_guest(self, function: Callable[[], bytes], end_s: float) -> bytes | None:
-        """Run a function in the caller's thread, while no other call of the machine runs.
+    def call_as_guest(self, answer: Answer, query: bytes, end_s: float) -> bytes | None:
+        """Answer a query in the caller's thread, while no other call of the machine runs.
 
         The caller must not be a machine's own code. The result is None if the turn has not come by
         the `time.monotonic` time `end_s`.
         """
-        if self._calls.empty() and (result := self._in_turn(function, 0.0)) is not None:
+        if self._calls.empty() and (result := self._in_turn(answer, query, 0.0)) is not None:
             return result
         # The guest first waits in the queue, so that it passes no earlier call. If guests waited
         # only for the lock, two busy ones would hand it to each other after every query.
@@ -162,9 +162,9 @@ class MachineThread:
             reached.get(timeout=_left_s(end_s))
         except queue.Empty:
             return None
-        return self._in_turn(function, end_s)
+        return self._in_turn(answer, query, end_s)
 
-    def _in_turn(self, function: Callable[[], bytes], end_s: float) -> bytes | None:
+    def _in_turn(self, answer: Answer, query: bytes, end_s: float) -> bytes | None:
         # Ctrl-C may come just after `acquire` has returned, or on entering any Python function,
         # such as `suppress`. So both locks are always released, which fails if they are not held.
         try:
@@ -177,7 +177,10 @@ class MachineThread:
                     self._next.release()
                 except RuntimeError:
                     pass
-            return copy_context().run(self._with_own_decimals, function) if has_turn else None
+            if not has_turn:
+                return None
+            self.require_running()
+            return self._context.run(answer, query)
         finally:
             try:
                 self._turn.release()
@@ -185,11 +188,6 @@ class MachineThread:
                 pass
             finally:
                 current.owner = current.guest_of = None
-
-    def _with_own_decimals(self, function: Callable[[], T]) -> T:
-        self.require_running()
-        decimal.setcontext(self._decimals)  # a guest must round as the machine's thread does
-        return function()
 
     async def run(self, function: Callable[[], T]) -> T:
         """Run a function in the machine's thread, and await its result.
@@ -240,7 +238,7 @@ class MachineThread:
                 outcome = call[0]()
             except BaseException as exc:
                 outcome = exc
-            self._decimals = decimal.getcontext()
+            self._context = copy_context()  # a guest has to round decimals as this thread does
             self._turn.release()
             call[1](outcome)
             del call, outcome  # an idle thread must not keep a large chunk alive

@@ -19,7 +19,7 @@ from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.calls.waiters import Waiter, tell
 from dengine_sm._connect.custom.router import CustomRouter
 from dengine_sm._simple.adapter import has_thread
-from dengine_sm._simple.local_query import answer_here
+from dengine_sm._simple.local_query import LocalQueries
 from dengine_sm._simple.thread import current
 from dengine_sm.errors import (
     ConfigError,
@@ -72,6 +72,8 @@ class CustomDispatcher(Dispatcher):
         self._asking: set[Waiter] = set()
         """The waiters of the queries that this process's own node has yet to answer."""
         self._max_staleness_s, self._barrier_s = max_staleness_s, -math.inf
+        self._local_queries: tuple[object, LocalQueries | None] = None, None
+        """A cached pair: the machine that the last local query found, and what asks it."""
         super().__init__(router, _Guests() if router.has_local_queries else None)
 
     def query(self, query: bytes) -> bytes:
@@ -143,10 +145,16 @@ class CustomDispatcher(Dispatcher):
             if can is None:
                 work = self.router.catch_up(time.monotonic() - began_s, may_be_stale)
                 can = self.run(work, self.router.timeout_s, False, began_s)
-            if can is None or not has_thread(can.handle_query):
+            if can is None:
+                return None
+            known, queries = self._local_queries
+            if can is not known:
+                queries = LocalQueries(can.handle_query) if has_thread(can.handle_query) else None
+                self._local_queries = can, queries
+            if queries is None:
                 return None
             try:
-                answer = answer_here(can.handle_query, query, began_s + self._limit_s)
+                answer = queries.answer(query, began_s + self._limit_s)
             except (Exception, SystemExit, asyncio.CancelledError) as exc:
                 raise_interruption(exc)  # a signal handler's exception is not the query's
                 if isinstance(exc, ConfigError):

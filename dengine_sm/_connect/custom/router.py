@@ -12,7 +12,7 @@ from dengine_sm._connect.custom.sender import CustomSender
 from dengine_sm._connect.election.fingerprint import FORMAT, CodeFingerprint
 from dengine_sm._connect.election.rules import Happened
 from dengine_sm._simple.adapter import has_thread
-from dengine_sm._simple.local_query import refuse_bound
+from dengine_sm._simple.local_query import LocalQueries
 from dengine_sm.client.watch import wait_for_other
 from dengine_sm.errors import ClientError, DEngineError, QueryError
 from dengine_sm.node import Node
@@ -59,7 +59,7 @@ class CustomRouter(Router):
         if self.has_local_queries and (node := self.worker and self.worker.node):
             can = core_of(node).manager.can
             if can is not None and has_thread(can.handle_query):
-                refuse_bound(can.handle_query)
+                LocalQueries(can.handle_query).refuse_bound()
 
     async def catch_up(self, spent_s: float, may_be_stale: bool) -> Capabilities | None:
         """Wait for a node, and return its machine once that is fresh enough for a local query.

@@ -184,13 +184,14 @@ def test_a_query_needs_no_barrier_until_the_bound(url, opened, monkeypatch):
             one.query(b"here")
 
 
-def test_a_query_has_the_callers_variables_and_the_machines_decimals(data, opened):
+def test_a_query_has_the_machines_variables_and_decimals(data, opened):
     request = ContextVar("request")
 
     class Thirds(Sum):
         def __init__(self):
             self.total = 0
             decimal.setcontext(decimal.Context(prec=3))
+            request.set("machine")
 
         def query(self, query):
             answer = f"{request.get()} {decimal.Decimal(1) / 3} {self.directory.name}"
@@ -200,7 +201,7 @@ def test_a_query_has_the_callers_variables_and_the_machines_decimals(data, opene
     one = opened(Thirds, data, **LOCAL)
     request.set("mine")
     with decimal.localcontext(prec=5):
-        assert one.query(b"") == b"mine 0.333 files"
+        assert one.query(b"") == b"machine 0.333 files"
         assert (request.get(), decimal.getcontext().prec) == ("mine", 5)
 
 
@@ -270,11 +271,11 @@ def test_a_waiting_call_comes_before_the_next_query_of_a_busy_caller():
         until(lambda: waits_for_its_turn(machine))
         return b""
 
-    machine.call_as_guest(first, time.monotonic() + 60)
-    machine.call_as_guest(lambda: order.append("query") or b"", time.monotonic() + 60)
+    machine.call_as_guest(lambda _: first(), b"", time.monotonic() + 60)
+    machine.call_as_guest(lambda _: order.append("query") or b"", b"", time.monotonic() + 60)
     # Which thread wins a free lock is chance, so the test also plays a waiter that wakes slowly.
     with machine._next, ThreadPoolExecutor() as pool:
-        passed = pool.submit(machine.call_as_guest, bytes, time.monotonic() + 0.01).result()
+        passed = pool.submit(machine.call_as_guest, bytes, b"", time.monotonic() + 0.01).result()
     machine.stop(lambda: None)
 
     assert (order, passed) == (["command", "query"], None)
@@ -381,7 +382,7 @@ def test_half_a_command_is_never_read(data, hooked, opened):
     with pytest.raises(DEngineError):
         one.query(b"total")
     with pytest.raises(DEngineError, match=r"has failed|is stopped"):
-        machine.call_as_guest(bytes, time.monotonic() + 60)
+        machine.call_as_guest(bytes, b"", time.monotonic() + 60)
 
 
 @pytest.mark.parametrize("outer", ["query", "execute"])
