@@ -16,7 +16,6 @@ import asyncio
 import threading
 import time
 from collections.abc import Coroutine, Iterable
-from contextlib import suppress
 from contextvars import Context
 from inspect import isbuiltin
 from itertools import count, islice
@@ -414,10 +413,12 @@ class CommandQueue:
     def _lend_session(self, call: Call) -> bool:
         """Give a call an idle session if it needs one; return False if no session is idle."""
         if call.session is None and not call.has_key:
-            with suppress(IndexError):  # a check beforehand is no use, as other threads pop too
+            try:  # a check beforehand is no use, as other threads pop too
                 session_id, sequence = self._idle_sessions.pop()
-                call.session = session_id, sequence + 1
-        return call.session is not None or call.has_key
+            except IndexError:
+                return False
+            call.session = session_id, sequence + 1
+        return True
 
     def _sort_sessions(self, calls: list[Call]) -> None:
         """Give the earlier calls of a series the sessions that were used more recently.

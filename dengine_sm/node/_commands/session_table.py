@@ -195,13 +195,14 @@ class SessionTable:
         if sequence and session_id not in sessions:
             return "expired"
         highest, _ = sessions.pop(session_id, (0, 0))
-        sessions[session_id] = max(highest, sequence), self._now_ms
+        if sequence > highest:  # the usual case, in which the table does not grow
+            sessions[session_id] = sequence, self._now_ms
+            return "first"
+        sessions[session_id] = highest, self._now_ms
         if len(sessions) > _MAX_SESSIONS:
             self._forget(sessions.popitem(last=False)[0])
         if not sequence:
             return "open"
-        if sequence > highest:
-            return "first"
         return "repeated" if sequence == highest else "passed"
 
     def answer(self, results: Sequence[ApplyResult], verdicts: list[Verdict]) -> list[ApplyResult]:
@@ -229,9 +230,10 @@ class SessionTable:
 
     def _remember(self, session_id: int, sequence: int, result: ApplyResult) -> None:
         self._forget(session_id)
-        if len(result.value or b"") <= _MAX_RESULT_BYTES and session_id in self._sessions:
+        size_bytes = len(result.value or b"")
+        if size_bytes <= _MAX_RESULT_BYTES and session_id in self._sessions:
             self._results[session_id] = sequence, result
-            self._results_bytes += len(result.value or b"")
+            self._results_bytes += size_bytes
         while self._results_bytes > _MAX_RESULTS_BYTES:
             self._forget(next(iter(self._results)))
 
