@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,7 @@ class LocalQueries:
         self._runner: Runner = handle_query.__self__.runner
         self._unbound: dict[str, Any] = {}
         """The machine's connections when they were last found to work in any thread."""
+        self.answer: Callable[[bytes, float], bytes | None]
         self.answer = partial(self._runner.thread.call_as_guest, self._answer)
         """Takes a query and a monotonic time, and returns the answer; None if the machine is busy
         until then. It raises `ConfigError` if the machine has a bound connection.
