@@ -65,7 +65,7 @@ class TaskNote:
         """What the file should hold. It is changed in place, so that a write which is delayed still
         stores the newest note. Writers thus need no lock, in which they would all queue up while
         its holder waits for the GIL. A write during a change may store a part of it, until the
-        `flush` that follows the change.
+        `flush` that follows the change. A kill between the two may lose all counts.
         """
 
     def load(self, noted: Iterable[Sequence[Any]]) -> None:
@@ -87,6 +87,15 @@ class TaskNote:
         """
         counted = {k: (self.deaths.get(k, (0, 0))[0] + 1, code) for k, code in running.items()}
         return [[k if type(k) is int else [*k], *one] for k, one in (self.deaths | counted).items()]
+
+    def open(self) -> None:
+        """Open the file, unless it is open; call this in the thread that will call `close`.
+
+        Free-threaded Python finalizes the descriptor in the thread that has made it, and the thread
+        of a task may hang.
+        """
+        if self._fd is None:
+            self._update_content()
 
     def begin(self, key: Any, code: int) -> None:
         """Note that a task begins; it may run after the next `flush`."""

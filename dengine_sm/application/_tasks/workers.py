@@ -185,6 +185,9 @@ class Attempts:
         if noted := self._note.deaths.get(key):
             text = "the process has died while the task %s %s ran; it runs again%s"
             logger.warning(text, stored[2], stored[0], ", alone" * (noted[0] >= ALONE_AFTER))
+        if not self._threads:
+            with self._lock:
+                self._note.open()
         self.keys.add(key)
         self._waiting.put((key, stored, trace))
         self._add_thread()
