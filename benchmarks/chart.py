@@ -24,7 +24,7 @@ FIGURES = ROOT / "benchmarks/figures.json"
 _PAGES = ("README.md", "docs/benchmarks.md")
 _HEADLINE = {
     "custom, 10000 keys: 1 x 32 writers": "A custom state machine on one host, with 32 threads",
-    "custom, 10000 keys: 1 x a batch": "The same with one call of `execute_many`",
+    "custom, 10000 keys: 1 x a batch": "The same machine, with one call of `execute_many`",
     "custom, 10000 keys: 3 x 10 writers, etcd": "Three hosts on etcd, with 10 threads each",
     "bookings, --workers 1": "A `Machine` in one FastAPI worker",
 }

@@ -27,8 +27,6 @@ class LocalQueries:
 
     def __init__(self, handle_query: Any) -> None:
         self._runner: Runner = handle_query.__self__.runner
-        self._unbound: dict[str, Any] = {}
-        """The machine's connections when they were last found to work in any thread."""
         self.answer: Callable[[bytes, float], bytes | None]
         self.answer = partial(self._runner.thread.call_as_guest, self._answer)
         """Takes a query and a monotonic time, and returns the answer; None if the machine is busy
@@ -41,21 +39,24 @@ class LocalQueries:
             raise _refusal(self._runner, names[0])
 
     def _answer(self, query: bytes) -> bytes:
+        # Each query checks anew, because `apply` or `load` may have opened a connection.
         runner = self._runner
         before = runner.attributes()
+        known = _connections_among(before) if "sqlite3" in sys.modules else {}
+        if known and (names := _bound_among(known)):
+            raise _refusal(runner, names[0])
         try:
             return runner.answer(query)
         except QueryError as exc:
-            if _SQLITE_SAYS not in str(exc):
-                raise
-            self.refuse_bound()  # it names the attribute, unless another object has the connection
-            raise _refusal(runner, "query") from exc.__cause__
+            if _SQLITE_SAYS in str(exc):  # the connection is inside another object
+                raise _refusal(runner, "query") from exc.__cause__
+            raise
         finally:
-            # Each query checks anew, because `apply`, `load` or the query may have opened one.
-            if "sqlite3" in sys.modules and (found := runner.connections()) != self._unbound:
-                self.refuse_bound()
-                _undo_bound(runner, _connections_among(runner.attributes()), before)
-                self._unbound = found
+            if (
+                "sqlite3" in sys.modules
+                and (now := _connections_among(runner.attributes())) != known
+            ):
+                _undo_bound(runner, now, before)
 
 
 def _undo_bound(runner: Runner, connections: dict[str, Any], before: dict[str, Any]) -> None:

@@ -118,7 +118,7 @@ class Runner(ABC):
 
     def close(self) -> None:
         """Close the machine's `sqlite3` connections."""
-        for db in self.connections().values():
+        for db in self._connections().values():
             db.close()
 
     def attributes(self) -> dict[str, Any]:
@@ -129,18 +129,17 @@ class Runner(ABC):
                 found[name] = getattr(machine, name)
         return found
 
-    def connections(self) -> dict[str, Connection]:
-        """Return the attributes that are `sqlite3` connections."""
+    def _connections(self) -> dict[str, Connection]:
         if "sqlite3" not in sys.modules:
             return {}
         return sqlite.connections_of(self.machine(), self._slots, self._not_state)
 
     def _end_transactions(self, verb: str) -> None:
-        if connections := self.connections():
+        if connections := self._connections():
             sqlite.end_transactions(connections.values(), verb)
 
     def _adopt_connections(self) -> None:
-        for name, db in self.connections().items():
+        for name, db in self._connections().items():
             for file in sqlite.files_of(db):
                 if not file.resolve().is_relative_to(self._root.resolve()):
                     raise violation(
@@ -216,7 +215,7 @@ class Runner(ABC):
 
     def save(self, path: Path) -> None:
         """Call `save`, and check what it has written."""
-        sqlite.checkpoint(self.connections().values())
+        sqlite.checkpoint(self._connections().values())
         try:
             with storage_errors(path, "save"):
                 self.machine().save(path)

@@ -640,6 +640,47 @@ def test_a_connection_that_a_query_opens_does_not_stop_the_node(data, opened, na
     assert one.execute(b"a") == b"1"
 
 
+def test_a_cursor_that_a_query_opens_does_not_stop_the_node(data, opened):
+    class Lazy(Sum):
+        @cached_property
+        def cursor(self):
+            return sqlite3.connect(":memory:").cursor()
+
+        def apply(self, command):
+            return b"%d" % self.cursor.execute("SELECT 1").fetchone()
+
+        query = apply
+
+        def close(self):
+            self.cursor.connection.close()
+
+    one = opened(Lazy, data, **LOCAL)
+
+    with refused("Lazy.cursor"):
+        one.query(b"")
+    assert one.execute(b"a") == b"1"
+
+
+def test_a_query_does_not_begin_beside_a_bound_connection(data, opened):
+    """It could swallow sqlite3's error, or open a second connection."""
+    begun = []
+
+    class Later(Sum):
+        def apply(self, command):
+            self.db = sqlite3.connect(":memory:")
+
+        def query(self, query):
+            begun.append(query)
+            return b""
+
+    one = opened(Later, data, **LOCAL)
+    one.execute(b"open")
+
+    with refused("Later.db"):
+        one.query(b"mine")
+    assert b"mine" not in begun
+
+
 def test_a_connection_for_any_thread_is_rolled_back_after_a_query(data, opened):
     class Shared(Sum):
         def __init__(self):
