@@ -215,6 +215,7 @@ def test_the_web_service(tmp_path, monkeypatch):
             for path in [f"/receipts/{one['number']}" for one in service.answers]:
                 assert until(partial(service.ask, path), path) is True
 
+            assert service.ask("/receipts/1") is True
             assert service.ask("/commands/crash", True) is None
             assert re.search(r"(?s)crash has crashed\nTraceback.*KeyError: -1", service.output)
             until(lambda: "a request has crashed\nTraceback" in service.output)

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 from connect.election_clock import worker_state
+from connect.variants import connecting as connecting
 from connect.variants import finished
 from support.polling import skip_time, until, until_async
 from support.ports import free_port
@@ -158,11 +159,6 @@ def counting(count):
 
 @pytest.fixture(params=[Journal, BytesJournal], ids=["Machine", "custom"])
 def machine(request):
-    return request.param
-
-
-@pytest.fixture(params=[connect, connect_async], ids=["blocking", "async"])
-def connecting(request):
     return request.param
 
 

@@ -47,7 +47,7 @@ LOCAL = {"local_queries": True}
 
 
 class Traced(Sum):
-    """It answers `here` with its total and its thread."""
+    """A machine that answers the query `here` with its total and the thread that ran the query."""
 
     def query(self, query):
         return here(self.total) if query == b"here" else super().query(query)
@@ -662,7 +662,9 @@ def test_a_cursor_that_a_query_opens_does_not_stop_the_node(data, opened):
 
 
 def test_a_query_does_not_begin_beside_a_bound_connection(data, opened):
-    """It could swallow sqlite3's error, or open a second connection."""
+    """A query that began could swallow sqlite3's error and give a wrong answer. It could also open
+    a second thread-bound connection, at which the next command would stop the node.
+    """
     begun = []
 
     class Later(Sum):
