@@ -9,17 +9,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 from dengine_sm._base import tracing
 from dengine_sm._base.codec import encode
-from dengine_sm._base.signatures import offered
 from dengine_sm._base.ticks import until_tick
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
-from dengine_sm.application._model import schema_agreement
 from dengine_sm.application._model.tasks import (
     FAILED,
-    LEASE_MS,
     TASK_REPORT,
     Tasks,
     code_in,
@@ -27,11 +24,11 @@ from dengine_sm.application._model.tasks import (
     state_of,
 )
 from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.application._tasks.lease import TaskLease
 from dengine_sm.application._tasks.workers import AT_ONCE, Attempts
 from dengine_sm.contract import EvaluationContext
 from dengine_sm.errors import DEngineError
 from dengine_sm.storage._overlay import Overlay
-from dengine_sm.storage._rows import Rows
 from dengine_sm.storage._store import engine_errors
 
 _Due: TypeAlias = list[tuple[Any, list[Any]]]
@@ -39,29 +36,8 @@ _Due: TypeAlias = list[tuple[Any, list[Any]]]
 _READ_AHEAD = 256
 _POLL_S = 0.5
 _FINISH_S = 2.0
-_DRAIN_S, _ABSTAIN_S, _HAND_OVER_S = 2.0, 3 * _POLL_S, 20.0
-"""The timings with which the holder of the task lease offers it to other nodes, if it lacks the
-code for some tasks. For up to `_DRAIN_S`, it starts no task and waits for the running ones. It then
-gives up the lease, and leaves it to the others for `_ABSTAIN_S`. If the tasks still wait, it
-repeats this after `_HAND_OVER_S`.
-"""
-_OVERDUE_MS = LEASE_MS * 2 // 5
-"""If less than this is left of another node's task lease, its renewal is overdue: a holder that
-runs tasks would have renewed it by then.
-"""
-_RECOVERY_S = 10.0
-"""How long the holder of the task lease has, after an outage of the log, to reconnect and renew the
-lease; see STORE-12.
-"""
 
 logger = logging.getLogger("dengine_sm.application")
-
-
-class _SupportsProbe(Protocol):
-    """An `EvaluationContext` that can tell whether its shared log answers."""
-
-    reaches_log: Callable[[], Awaitable[bool]]
-    reached_for_s: Callable[[], float]
 
 
 class TaskRunner:
@@ -99,10 +75,6 @@ class TaskRunner:
         """The trace contexts of the tasks that are about to begin, by their keys."""
         self._is_finishing = self._has_tasks = False
         self._finish_s = math.inf
-        self._has_lease = False
-        """Whether this process took the task lease last. The holder's name does not show that,
-        because an earlier process may have had the same node name.
-        """
         self._inherited: set[Any] = set()
         """The keys of the tasks that were due when this node took the task lease. One of them may
         have killed the previous holder.
@@ -112,25 +84,7 @@ class TaskRunner:
         task lease can tell which tasks may have killed this process. It maps each task's key to the
         digest of its code, and includes the tasks that the next commit will record.
         """
-        self._gives_up = False
-        self._hand_over_s, self._abstain_s = math.inf, 0.0
-        """Two monotonic times for passing the task lease to a node with other code. From
-        `_hand_over_s` on, this node tries to give up the lease. Until `_abstain_s`, it does not
-        take the lease back.
-        """
-        self._log = offered(context, _SupportsProbe)
-        self._may_take_over = False
-        self._replaces_ms = -1
-        """The end time of the stored task lease that this node is about to take over; otherwise -1.
-        The request for the lease names this time, so that a delayed request cannot replace a later
-        lease.
-        """
-        self._attended_s = time.monotonic()
-        self._grace_s = 0.0
-        """The monotonic time before which this node does not take over another node's expired task
-        lease. It is set when the log is unreachable, to give the holder time to reconnect and
-        renew.
-        """
+        self._lease = TaskLease(context, self._now_ms, self._has_due)
 
     async def run(self) -> None:
         """Start tasks as they become due, until it is cancelled."""
@@ -140,8 +94,7 @@ class TaskRunner:
                 self._attempts.end_overdue()
                 self._set_missing_aside()
                 try:
-                    await self._watch_holder()
-                    await self._watch_service()
+                    await self._lease.watch()
                     if self._start_due() or self._attempts.outcomes:
                         await self._report()
                         continue
@@ -166,7 +119,7 @@ class TaskRunner:
         await self._wake.wait()
         timer.cancel()
         if not self._has_tasks:
-            self._attended_s = time.monotonic()
+            self._lease.note_no_tasks()
 
     async def wait_idle(self) -> float:
         """Wait until no task runs or is due; return the elapsed time of the next retry."""
@@ -186,11 +139,13 @@ class TaskRunner:
         with suppress(TimeoutError):
             async with asyncio.timeout(self._finish_s - time.monotonic()):
                 await self._is_idle.wait()
-        if self._has_lease and (self._announced or self._lease()[1] > self._context.stamp()[1]):
+        if self._lease.is_held and (
+            self._announced or self._lease.end_ms() > self._context.stamp()[1]
+        ):
             # An orderly stop must not count as a death during the running tasks. The node keeps the
             # lease while a task may still be running.
             self._announced.clear()
-            self._gives_up = not self._attempts.keys
+            self._lease.gives_up = not self._attempts.keys
             with suppress(DEngineError):
                 await self._commit(self._request([]))
 
@@ -204,46 +159,13 @@ class TaskRunner:
             self._waiting[key], reason = attempts.missing.pop(key)
             attempts.keys.remove(key)
             self._announced.pop(key, None)
-            self._hand_over_s = min(self._hand_over_s, time.monotonic())
+            self._lease.note_missing_code()
             if self._waiting[key] not in self._warned:
                 self._warned.add(self._waiting[key])
                 logger.warning("a task waits for code that can run it: %s", reason)
         if self._waiting and self._defined != (defined := defined_tasks()):
             self._defined, self._next_new = defined, 0
             self._waiting.clear()
-
-    async def _watch_holder(self) -> None:
-        """Decide whether this node may take another node's task lease once that has expired.
-
-        A holder cannot renew its lease during an outage of the log, so its silence counts only
-        while this node reaches the log.
-        """
-        state: ApplicationState = self._context.machine().state
-        self._may_take_over, self._replaces_ms = False, -1
-        if self._has_lease or not (self._context.node and state.runs_jobs and state.has_tasks()):
-            return
-        holder, until_ms = self._lease()
-        if holder in ("", self._context.node) or self._log is None:
-            self._may_take_over = True
-        elif until_ms - self._now_ms() < _OVERDUE_MS and self._has_due():
-            if not await self._log.reaches_log():
-                self._grace_s = time.monotonic() + _RECOVERY_S
-            # This node probes only once it has heard of a task, which may be after the outage.
-            has_recovered = self._log.reached_for_s() >= _RECOVERY_S
-            self._may_take_over = has_recovered and time.monotonic() >= self._grace_s
-
-    async def _watch_service(self) -> None:
-        """Set `has_neglected_tasks` if tasks have been due for a while, and no node runs them.
-
-        Only a node that is not the service watches for this. It happens if the service has
-        `run_tasks = false`. This node may then become the service; see `Role.claim`.
-        """
-        state: ApplicationState = self._context.machine().state
-        is_waiting = not state.runs_jobs and state.has_tasks() and bool(self._context.node)
-        is_waiting = is_waiting and self._lease()[1] < self._now_ms() and self._has_due()
-        if not (is_waiting and self._log and await self._log.reaches_log()):
-            self._attended_s = time.monotonic()
-        state.has_neglected_tasks = time.monotonic() > self._attended_s + _RECOVERY_S
 
     def _has_due(self) -> bool:
         state: ApplicationState = self._context.machine().state
@@ -269,7 +191,7 @@ class TaskRunner:
         # These are set each time, because a rebuild replaces the state.
         self._attempts.metrics = state.metrics
         self._has_tasks = state.has_tasks()
-        if self._is_finishing or not (self._has_tasks and (state.runs_jobs or self._has_lease)):
+        if self._is_finishing or not (self._has_tasks and (state.runs_jobs or self._lease.is_held)):
             return False
         now_ms = self._now_ms()
         with state.pinned() as view, engine_errors(state.directory, "read"):
@@ -278,21 +200,15 @@ class TaskRunner:
             if (header := view.get(TASK_SIGNATURES)) != self._signatures:
                 self._signatures, self._attempts.signatures = header, tasks.signatures()
             due = [*islice(self._due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))]
-            retries, (holder, until_ms) = tasks.due_in_quarantine(now_ms), tasks.runner()
-            node = self._context.node
-            self._has_lease &= holder == node
-            if node and not (self._has_lease and now_ms < until_ms):
-                is_free = holder == node or (until_ms <= now_ms and self._may_take_over)
-                has_work = bool(due or retries or self._attempts.keys)
-                if not (is_free and has_work and time.monotonic() >= self._abstain_s):
-                    return False
-                self._replaces_ms = until_ms
-                self._prepare_lease(tasks, due)
-                return True
-            renews = bool(node and self._attempts.keys and until_ms - now_ms < LEASE_MS // 2)
-            if node and (not state.runs_jobs or self._is_handing_over(tasks, view)):
-                self._gives_up = not self._attempts.keys
-                return self._gives_up or renews
+            retries, node, lease = tasks.due_in_quarantine(now_ms), self._context.node, self._lease
+            if lease.end_ms() <= now_ms:
+                if claims := lease.claim():
+                    self._prepare_lease(tasks, due)
+                return claims
+            renews = bool(self._attempts.keys) and lease.needs_renewal()
+            if node and (not state.runs_jobs or lease.is_handing_over(tasks, view, self._waiting)):
+                lease.gives_up = not self._attempts.keys
+                return lease.gives_up or renews
             due, has_suspects = self._without_suspects(tasks, due)
             noted = tasks.deaths() if node else []
             if tracing.is_on():
@@ -331,7 +247,7 @@ class TaskRunner:
         process deaths per task, and chooses the due tasks to record as running before they begin.
         """
         # Otherwise the stored counts include this process's own running attempts.
-        if not (self._has_lease or self._attempts.keys):
+        if not (self._lease.is_held or self._attempts.keys):
             self._announced.clear()
             self._attempts.load_note(tasks.deaths())
         self._inherited = {key for key, _ in due}
@@ -354,22 +270,6 @@ class TaskRunner:
         self._announced = {k: code for k, code in self._announced.items() if k in attempts.keys}
         self._announced |= {k: code_in(one) for k, one in next_ones if self._needs_announcement(k)}
 
-    def _is_handing_over(self, tasks: Tasks, rows: Rows) -> bool:
-        """Tell whether to start no task, so as to hand over the task lease.
-
-        Another node can then try the tasks that this node's code cannot run.
-        """
-        if (now_s := time.monotonic()) < self._hand_over_s:
-            return False
-        for key in [key for key in self._waiting if key not in tasks.table_of(key)]:
-            del self._waiting[key]
-        others = schema_agreement.offers(rows, self._context.node).values()
-        has_peers = any(one.runs_jobs for one in others)
-        if self._waiting and has_peers and now_s < self._hand_over_s + _DRAIN_S:
-            return True
-        self._hand_over_s = now_s + _HAND_OVER_S if self._waiting else math.inf
-        return False
-
     def _due(self, tasks: Tasks, now_ms: int) -> Iterator[tuple[Any, list[Any]]]:
         """Yield the due tasks that have not begun: some failing tasks, and then the new tasks.
 
@@ -387,26 +287,19 @@ class TaskRunner:
         try:
             await self._commit(self._request(outcomes + announced))
         finally:
-            has_given_up, self._gives_up = self._gives_up, False
-        if has_given_up:
-            self._abstain_s = time.monotonic() + _ABSTAIN_S
-            self._hand_over_s = time.monotonic() + _HAND_OVER_S
-        if node := self._context.node:
-            self._has_lease = self._lease()[0] == node and not has_given_up
+            has_given_up, self._lease.gives_up = self._lease.gives_up, False
+        self._lease.note_report(has_given_up=has_given_up)
         for key, stored in retries:
             self._attempts.add(key, stored, self._traces.get(key, {}))
         for key, *_ in outcomes:
             self._attempts.forget(key)
             self._announced.pop(key, None)
 
-    def _lease(self) -> tuple[str, int]:
-        state: ApplicationState = self._context.machine().state
-        with engine_errors(state.directory, "read"):
-            return Tasks(Overlay(state.rows)).runner()
-
     def _request(self, outcomes: list[Any]) -> bytes:
         request = TASK_REPORT + encode([self._context.node, outcomes])
         if not self._context.node:
             return request
-        running = {} if self._gives_up else self._announced
-        return request + encode([self._attempts.note(running), self._gives_up, self._replaces_ms])
+        running = {} if self._lease.gives_up else self._announced
+        return request + encode(
+            [self._attempts.note(running), self._lease.gives_up, self._lease.replaces_ms]
+        )

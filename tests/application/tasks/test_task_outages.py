@@ -14,7 +14,7 @@ from support.polling import until_async
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.application._model import tasks
-from dengine_sm.application._tasks import scheduler
+from dengine_sm.application._tasks import lease, scheduler
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.log import _outage
 from dengine_sm.log.store import StoreUnavailableError
@@ -45,7 +45,7 @@ def answers(monkeypatch):
 
     monkeypatch.setattr(NodeContext, "reaches_log", reaches_log)
     monkeypatch.setattr(scheduler, "_POLL_S", 0.02)
-    monkeypatch.setattr(scheduler, "_RECOVERY_S", 600)
+    monkeypatch.setattr(lease, "_RECOVERY_S", 600)
     return answers
 
 
@@ -56,7 +56,7 @@ def outlast_lease(holder, other):
 @pytest.mark.parametrize("holder_returns", [True, False])
 async def test_the_holder_has_time_to_reconnect(cluster, answers, monkeypatch, holder_returns):  # noqa: F811
     if not holder_returns:
-        monkeypatch.setattr(scheduler, "_RECOVERY_S", 0.1)
+        monkeypatch.setattr(lease, "_RECOVERY_S", 0.1)
     code = with_task("long", "GO_ON.wait()")
     holder = await cluster.start(code.Site)
     await holder.execute(code.Site.order, [1])

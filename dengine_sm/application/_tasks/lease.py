@@ -1,0 +1,174 @@
+"""The task lease, which lets one node of a cluster run all tasks. A lone node needs none."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
+
+from dengine_sm._base.signatures import offered
+from dengine_sm.application._model import schema_agreement
+from dengine_sm.application._model.tasks import LEASE_MS, Tasks
+from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.contract import EvaluationContext
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
+from dengine_sm.storage._store import engine_errors
+
+_DRAIN_S, _ABSTAIN_S, _HAND_OVER_S = 2.0, 1.5, 20.0
+"""The timings with which the holder of the task lease offers it to other nodes, if it lacks the
+code for some tasks. For up to `_DRAIN_S`, it starts no task and waits for the running ones. It then
+gives up the lease, and leaves it to the others for `_ABSTAIN_S`. If the tasks still wait, it
+repeats this after `_HAND_OVER_S`.
+"""
+_OVERDUE_MS = LEASE_MS * 2 // 5
+"""If less than this is left of another node's task lease, its renewal is overdue: a holder that
+runs tasks would have renewed it by then.
+"""
+_RECOVERY_S = 10.0
+"""How long the holder of the task lease has, after an outage of the log, to reconnect and renew the
+lease; see STORE-12.
+"""
+
+
+class _SupportsProbe(Protocol):
+    """An `EvaluationContext` that can tell whether its shared log answers."""
+
+    reaches_log: Callable[[], Awaitable[bool]]
+    reached_for_s: Callable[[], float]
+
+
+class TaskLease:
+    """Decides when one node takes, renews and gives up the task lease; its reports commit that.
+
+    Args:
+        context: the evaluator's view of the node.
+        now_ms: returns the elapsed time.
+        has_due: tells whether a task runs here, or is due.
+    """
+
+    def __init__(
+        self, context: EvaluationContext, now_ms: Callable[[], int], has_due: Callable[[], bool]
+    ) -> None:
+        self._context, self._now_ms, self._has_due = context, now_ms, has_due
+        self.is_held = False
+        """Whether this process took the task lease last. The holder's name does not show that,
+        because an earlier process may have had the same node name.
+        """
+        self.gives_up = False
+        """Whether the next report gives up the lease."""
+        self._hand_over_s, self._abstain_s = math.inf, 0.0
+        """Two monotonic times for passing the task lease to a node with other code. From
+        `_hand_over_s` on, this node tries to give up the lease. Until `_abstain_s`, it does not
+        take the lease back.
+        """
+        self._log = offered(context, _SupportsProbe)
+        self._may_take_over = False
+        self.replaces_ms = -1
+        """The end time of the stored task lease that this node is about to take over; otherwise -1.
+        The request for the lease names this time, so that a delayed request cannot replace a later
+        lease.
+        """
+        self._attended_s = time.monotonic()
+        self._grace_s = 0.0
+        """The monotonic time before which this node does not take over another node's expired task
+        lease. It is set when the log is unreachable, to give the holder time to reconnect and
+        renew.
+        """
+
+    def end_ms(self) -> float:
+        """Return the elapsed time until which this node may begin tasks; 0 without the lease."""
+        if not self._context.node:
+            return math.inf
+        holder, until_ms = self._stored()
+        self.is_held &= holder == self._context.node
+        return until_ms if self.is_held else 0
+
+    def needs_renewal(self) -> bool:
+        """Tell whether this node has the lease, and half of it has passed."""
+        return self.end_ms() - self._now_ms() < LEASE_MS // 2 and self.is_held
+
+    def claim(self) -> bool:
+        """Let the next report take the lease if it is free and needed; return whether it will."""
+        holder, until_ms = self._stored()
+        has_expired = until_ms <= self._now_ms() and self._may_take_over
+        is_free = holder == self._context.node or has_expired
+        if claims := is_free and time.monotonic() >= self._abstain_s and self._has_due():
+            self.replaces_ms = until_ms
+        return claims
+
+    def note_report(self, *, has_given_up: bool) -> None:
+        """Find out whether the report that has just been committed has got the lease."""
+        if has_given_up:
+            self._abstain_s = time.monotonic() + _ABSTAIN_S
+            self._hand_over_s = time.monotonic() + _HAND_OVER_S
+        if node := self._context.node:
+            self.is_held = self._stored()[0] == node and not has_given_up
+
+    def note_missing_code(self) -> None:
+        """Plan to hand over the lease, because this node cannot run some task."""
+        self._hand_over_s = min(self._hand_over_s, time.monotonic())
+
+    def note_no_tasks(self) -> None:
+        """Note that no task was stored until now, so that none has been neglected."""
+        self._attended_s = time.monotonic()
+
+    def is_handing_over(self, tasks: Tasks, rows: Rows, waiting: dict[Any, str]) -> bool:
+        """Tell whether to start no task, so as to hand over the task lease.
+
+        Another node can then try the tasks in `waiting`, which this node's code cannot run.
+        """
+        if (now_s := time.monotonic()) < self._hand_over_s:
+            return False
+        for key in [key for key in waiting if key not in tasks.table_of(key)]:
+            del waiting[key]
+        others = schema_agreement.offers(rows, self._context.node).values()
+        has_peers = any(one.runs_jobs for one in others)
+        if waiting and has_peers and now_s < self._hand_over_s + _DRAIN_S:
+            return True
+        self._hand_over_s = now_s + _HAND_OVER_S if waiting else math.inf
+        return False
+
+    async def watch(self) -> None:
+        """Find out whether the other nodes attend to the due tasks; call this before `claim`."""
+        await self._watch_holder()
+        await self._watch_service()
+
+    async def _watch_holder(self) -> None:
+        """Decide whether this node may take another node's task lease once that has expired.
+
+        A holder cannot renew its lease during an outage of the log, so its silence counts only
+        while this node reaches the log.
+        """
+        state: ApplicationState = self._context.machine().state
+        self._may_take_over, self.replaces_ms = False, -1
+        if self.is_held or not (self._context.node and state.runs_jobs and state.has_tasks()):
+            return
+        holder, until_ms = self._stored()
+        if holder in ("", self._context.node) or self._log is None:
+            self._may_take_over = True
+        elif until_ms - self._now_ms() < _OVERDUE_MS and self._has_due():
+            if not await self._log.reaches_log():
+                self._grace_s = time.monotonic() + _RECOVERY_S
+            # This node probes only once it has heard of a task, which may be after the outage.
+            has_recovered = self._log.reached_for_s() >= _RECOVERY_S
+            self._may_take_over = has_recovered and time.monotonic() >= self._grace_s
+
+    async def _watch_service(self) -> None:
+        """Set `has_neglected_tasks` if tasks have been due for a while, and no node runs them.
+
+        Only a node that is not the service watches for this. It happens if the service has
+        `run_tasks = false`. This node may then become the service; see `Role.claim`.
+        """
+        state: ApplicationState = self._context.machine().state
+        is_waiting = not state.runs_jobs and state.has_tasks() and bool(self._context.node)
+        is_waiting = is_waiting and self._stored()[1] < self._now_ms() and self._has_due()
+        if not (is_waiting and self._log and await self._log.reaches_log()):
+            self._attended_s = time.monotonic()
+        state.has_neglected_tasks = time.monotonic() > self._attended_s + _RECOVERY_S
+
+    def _stored(self) -> tuple[str, int]:
+        state: ApplicationState = self._context.machine().state
+        with engine_errors(state.directory, "read"):
+            return Tasks(Overlay(state.rows)).runner()
