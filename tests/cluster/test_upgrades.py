@@ -113,7 +113,7 @@ def final_rows(programs, hosts):  # noqa: F811
     return rows
 
 
-@pytest.fixture(scope="module", params=usually(["637d940", "5b34d7f"], "5b34d7f"))
+@pytest.fixture(scope="module", params=usually(["637d940", "5b34d7f", "ddf9d21"], "ddf9d21"))
 def commit(request):
     return request.param
 

@@ -17,7 +17,9 @@ COSTLY = {f"117e0d6/{name}.py" for name in ("backups", "commands_by_url", "monit
 COSTLY |= {"f783c63/backup_target.py"}  # the target of 0.4.0 runs the same kit
 COSTLY |= {f"637d940/{name}.py" for name in ("handover", "kit_earlier", "kit_upgrades")}
 COSTLY |= {"5b34d7f/kit_examples.py"}
+COSTLY |= {f"ddf9d21/{name}.py" for name in ("answers", "kit_lines", "refusals")}
 REPEATS = {"117e0d6/by_url.py", "f783c63/custom_connections.py", "f783c63/custom_http.py"}
+REPEATS |= {"5b34d7f/plain_classes.py", "637d940/serving.py"}
 """The tests of later releases make the same calls."""
 
 

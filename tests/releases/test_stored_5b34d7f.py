@@ -12,8 +12,14 @@ from support.variants import usually
 pytestmark = pytest.mark.slow
 
 ARCHIVE = archive_of("5b34d7f")
-CASES = ["plain-earlier-stopped", "strict-killed", "strict-upgrading-killed", "strict-archive"]
-VARIANTS = ["plain-stopped", "strict-stopped", "plain-backup", "strict-earlier-backup"]
+CASES = ["plain-earlier-stopped", "strict-killed", "strict-upgrading-killed"]
+VARIANTS = [
+    "strict-archive",
+    "plain-stopped",
+    "strict-stopped",
+    "plain-backup",
+    "strict-earlier-backup",
+]
 """Other cases have the same formats."""
 SHARED = ["plain-nats", "strict-postgres", "strict-earlier-postgres"]
 
@@ -44,7 +50,7 @@ def test_a_backup_opens_whole_without_the_snapshot_that_it_announces(reader, by)
     reader.assert_whole("plain-killed-backup", goes_on=by == "auto_restore")
 
 
-@pytest.mark.parametrize("case", usually(SHARED, "plain-nats"))
+@pytest.mark.parametrize("case", usually(SHARED))
 def test_a_log_of_5b34d7f_opens_whole(reader, case):
     if (log := case.split("-")[-1]) == "postgres":
         skip_without_postgres()

@@ -10,8 +10,9 @@ from support.variants import usually
 pytestmark = pytest.mark.slow
 
 ARCHIVE = archive_of("637d940")
-CASES = ["kv-backup", "kv-earlier-stopped", "machine-stopped", "billing-file-killed"]
+CASES = ["kv-backup", "kv-earlier-stopped", "billing-file-killed"]
 VARIANTS = [
+    "machine-stopped",
     "kv-killed",
     "kv-stopped",
     "kv-archive",

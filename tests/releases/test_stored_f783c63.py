@@ -41,6 +41,8 @@ VARIANTS = {
     "simple-postgres",
     "disk-stopped",
     "strict-file-backup",
+    "strict-sqlite-killed",
+    "strict-file-postgres",
 }
 """Other cases have the same formats."""
 

@@ -56,7 +56,8 @@ def test_a_log_of_601bf51_opens_whole(case, tmp_path, tmp_path_factory, monkeypa
         ("117e0d6", "sessions-memory-etcd"),
         pytest.param("f783c63", "simple-etcd", marks=pytest.mark.exhaustive),
         pytest.param("637d940", "plain-etcd", marks=pytest.mark.exhaustive),
-        ("5b34d7f", "strict-etcd"),
+        pytest.param("5b34d7f", "strict-etcd", marks=pytest.mark.exhaustive),
+        ("ddf9d21", "words-etcd"),
     ],
 )
 def test_a_log_that_was_written_by_url_opens_whole(
