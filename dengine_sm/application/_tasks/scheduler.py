@@ -6,32 +6,30 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from itertools import chain, islice
-from typing import Any, TypeAlias
+from itertools import islice
+from typing import Any
 
 from dengine_sm._base import tracing
-from dengine_sm._base.codec import encode
 from dengine_sm._base.ticks import until_tick
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
 from dengine_sm.application._model.tasks import (
     FAILED,
-    TASK_REPORT,
     Tasks,
-    code_in,
     defined_tasks,
     state_of,
 )
 from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.application._tasks.backlog import Backlog
 from dengine_sm.application._tasks.lease import TaskLease
-from dengine_sm.application._tasks.workers import AT_ONCE, Attempts
+from dengine_sm.application._tasks.quarantine import Quarantine
+from dengine_sm.application._tasks.reports import Reports
+from dengine_sm.application._tasks.workers import Attempts
 from dengine_sm.contract import EvaluationContext
 from dengine_sm.errors import DEngineError
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._store import engine_errors
-
-_Due: TypeAlias = list[tuple[Any, list[Any]]]
 
 _READ_AHEAD = 256
 _POLL_S = 0.5
@@ -65,26 +63,14 @@ class TaskRunner:
         self._signatures: bytes | None = None
         self._warned: set[str] = set()
         self._defined = defined_tasks()
-        self._next_new = 0
-        self._retries: list[tuple[Any, list[Any]]] = []
-        """The quarantined task that is about to be retried, as a list of at most one key and row.
-        The retry may kill the process, so it begins only after the time of the next retry is
-        committed.
-        """
+        self._backlog = Backlog(self._attempts, self._waiting)
+        self._quarantine = Quarantine(self._attempts)
         self._traces: dict[Any, tracing.Carrier] = {}
         """The trace contexts of the tasks that are about to begin, by their keys."""
         self._is_finishing = self._has_tasks = False
         self._finish_s = math.inf
-        self._inherited: set[Any] = set()
-        """The keys of the tasks that were due when this node took the task lease. One of them may
-        have killed the previous holder.
-        """
-        self._announced: dict[Any, int] = {}
-        """The tasks that this node records in the log as running, so that the next holder of the
-        task lease can tell which tasks may have killed this process. It maps each task's key to the
-        digest of its code, and includes the tasks that the next commit will record.
-        """
         self._lease = TaskLease(context, self._now_ms, self._has_due)
+        self._reports = Reports(context.node, self._attempts, self._lease, self._quarantine)
 
     async def run(self) -> None:
         """Start tasks as they become due, until it is cancelled."""
@@ -96,7 +82,8 @@ class TaskRunner:
                 try:
                     await self._lease.watch()
                     if self._start_due() or self._attempts.outcomes:
-                        await self._report()
+                        with self._reports.next(self._traces) as report:
+                            await self._commit(report)
                         continue
                 except DEngineError as exc:
                     logger.debug("tasks are postponed: %s", exc)
@@ -140,14 +127,14 @@ class TaskRunner:
             async with asyncio.timeout(self._finish_s - time.monotonic()):
                 await self._is_idle.wait()
         if self._lease.is_held and (
-            self._announced or self._lease.end_ms() > self._context.stamp()[1]
+            self._quarantine.announced or self._lease.end_ms() > self._context.stamp()[1]
         ):
             # An orderly stop must not count as a death during the running tasks. The node keeps the
             # lease while a task may still be running.
-            self._announced.clear()
+            self._quarantine.announced.clear()
             self._lease.gives_up = not self._attempts.keys
             with suppress(DEngineError):
-                await self._commit(self._request([]))
+                await self._commit(self._reports.request([]))
 
     def _set_missing_aside(self) -> None:
         """Set aside the tasks whose functions this program lacks, until it defines more tasks.
@@ -158,13 +145,13 @@ class TaskRunner:
         for key in [*attempts.missing]:
             self._waiting[key], reason = attempts.missing.pop(key)
             attempts.keys.remove(key)
-            self._announced.pop(key, None)
+            self._quarantine.announced.pop(key, None)
             self._lease.note_missing_code()
             if self._waiting[key] not in self._warned:
                 self._warned.add(self._waiting[key])
                 logger.warning("a task waits for code that can run it: %s", reason)
         if self._waiting and self._defined != (defined := defined_tasks()):
-            self._defined, self._next_new = defined, 0
+            self._defined, self._backlog.next_new = defined, 0
             self._waiting.clear()
 
     def _has_due(self) -> bool:
@@ -172,7 +159,7 @@ class TaskRunner:
         with state.pinned() as view, engine_errors(state.directory, "read"):
             tasks, now_ms = Tasks(Overlay(view)), self._now_ms()
             return bool(self._attempts.keys or tasks.due_in_quarantine(now_ms)) or any(
-                self._due(tasks, now_ms)
+                self._backlog.due(tasks, now_ms)
             )
 
     def _now_ms(self) -> int:
@@ -182,7 +169,7 @@ class TaskRunner:
     def _start_due(self) -> bool:
         """Start the due tasks that this node may run; return whether a report is needed.
 
-        A report is the request that `_report` commits to the log. It is needed to take, renew or
+        A report is the request that `run` commits to the log. It is needed to take, renew or
         give up the task lease, and to record tasks before they begin, in case they kill the
         process.
         """
@@ -199,107 +186,38 @@ class TaskRunner:
             # Signatures are only added, so an unchanged header means that none is new.
             if (header := view.get(TASK_SIGNATURES)) != self._signatures:
                 self._signatures, self._attempts.signatures = header, tasks.signatures()
-            due = [*islice(self._due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))]
+            due = [
+                *islice(self._backlog.due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))
+            ]
             retries, node, lease = tasks.due_in_quarantine(now_ms), self._context.node, self._lease
             if lease.end_ms() <= now_ms:
                 if claims := lease.claim():
-                    self._prepare_lease(tasks, due)
+                    self._quarantine.prepare_lease(tasks, due, lease.is_held)
                 return claims
             renews = bool(self._attempts.keys) and lease.needs_renewal()
             if node and (not state.runs_jobs or lease.is_handing_over(tasks, view, self._waiting)):
                 lease.gives_up = not self._attempts.keys
                 return lease.gives_up or renews
-            due, has_suspects = self._without_suspects(tasks, due)
+            due, has_suspects = self._quarantine.without_suspects(tasks, due)
             noted = tasks.deaths() if node else []
             if tracing.is_on():
                 self._traces = {key: tasks.trace_of(one[0]) for key, one in due + retries}
         for key, stored in due:
-            if node and key not in self._announced and self._needs_announcement(key):
+            if (
+                node
+                and key not in self._quarantine.announced
+                and self._quarantine.needs_announcement(key)
+            ):
                 break
             self._attempts.add(key, stored, self._traces.get(key, {}))
             # Tasks that may have killed the process run out of order, so they do not move this
             # position.
             if type(key) is int and not has_suspects:
-                self._next_new = key + 1
+                self._backlog.next_new = key + 1
         if retries and not has_suspects and "parked" not in map(state_of, self._attempts.keys):
-            self._retries = retries
+            self._quarantine.retries = retries
             return True
         if not node:
             return False
-        self._announce(due)
-        return renews or self._attempts.note(self._announced) != noted
-
-    def _without_suspects(self, tasks: Tasks, due: _Due) -> tuple[_Due, bool]:
-        """Return the tasks that may begin, and whether any task is suspected of killing a process.
-
-        A suspected task runs alone, so no other task may begin meanwhile.
-        """
-        suspects = self._attempts.suspects(lambda key: tasks.table_of(key).get(key))
-        if not suspects:
-            return due, False
-        self._attempts.park_killers(suspects)
-        return [] if self._attempts.keys else suspects[:1], True
-
-    def _prepare_lease(self, tasks: Tasks, due: _Due) -> None:
-        """Prepare the request with which this node takes the task lease.
-
-        The previous holder may have been killed by a task. So this loads the stored counts of
-        process deaths per task, and chooses the due tasks to record as running before they begin.
-        """
-        # Otherwise the stored counts include this process's own running attempts.
-        if not (self._lease.is_held or self._attempts.keys):
-            self._announced.clear()
-            self._attempts.load_note(tasks.deaths())
-        self._inherited = {key for key, _ in due}
-        self._announce(self._without_suspects(tasks, due)[0])
-
-    def _needs_announcement(self, key: Any) -> bool:
-        return key in self._inherited or self._attempts.has_died_in(key)
-
-    def _announce(self, due: _Due) -> None:
-        """Choose the tasks to record in the log as running, before they begin.
-
-        If one of them kills the process, the next holder of the task lease can then count that.
-        Only tasks that may have killed a process before are chosen, and at most one per free
-        thread.
-        """
-        attempts = self._attempts
-        next_ones = islice(
-            (one for one in due if one[0] not in attempts.keys), max(0, attempts.room())
-        )
-        self._announced = {k: code for k, code in self._announced.items() if k in attempts.keys}
-        self._announced |= {k: code_in(one) for k, one in next_ones if self._needs_announcement(k)}
-
-    def _due(self, tasks: Tasks, now_ms: int) -> Iterator[tuple[Any, list[Any]]]:
-        """Yield the due tasks that have not begun: some failing tasks, and then the new tasks.
-
-        Failing tasks get at most half of the threads, so that new tasks are not starved.
-        """
-        failing = (one for one in tasks.failing_until(now_ms) if one[0] not in self._waiting)
-        rows = chain(islice(failing, AT_ONCE // 2), tasks.new_from(self._next_new))
-        return (row for row in rows if row[0] not in self._attempts.keys)
-
-    async def _report(self) -> None:
-        outcomes = [(key, *one) for key, one in self._attempts.outcomes.copy().items()]
-        # The next back-off is committed before a retry begins, since that may kill the process.
-        retries, self._retries = self._retries, []
-        announced = [(key, stored[5], key[0]) for key, stored in retries]
-        try:
-            await self._commit(self._request(outcomes + announced))
-        finally:
-            has_given_up, self._lease.gives_up = self._lease.gives_up, False
-        self._lease.note_report(has_given_up=has_given_up)
-        for key, stored in retries:
-            self._attempts.add(key, stored, self._traces.get(key, {}))
-        for key, *_ in outcomes:
-            self._attempts.forget(key)
-            self._announced.pop(key, None)
-
-    def _request(self, outcomes: list[Any]) -> bytes:
-        request = TASK_REPORT + encode([self._context.node, outcomes])
-        if not self._context.node:
-            return request
-        running = {} if self._lease.gives_up else self._announced
-        return request + encode(
-            [self._attempts.note(running), self._lease.gives_up, self._lease.replaces_ms]
-        )
+        self._quarantine.announce(due)
+        return renews or self._attempts.note(self._quarantine.announced) != noted
