@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from contextvars import Context
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -21,6 +21,8 @@ from dengine_sm.errors import ClientError
 
 T = TypeVar("T")
 
+SHARED_LOOP: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("shared loop", default=None)
+"""The event loop that has called `serve(share_loop=True)`; `connect` sets it for its node."""
 _GRACE_S = 0.5
 """How long a caller waits beyond its timeout, so that the coroutine can raise its own, more precise
 error. The wait is limited, because a command may block the coroutine's thread.

@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 from dengine_sm._base.loop_guard import running_loop
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.opener import Opener
+from dengine_sm.errors import ConfigError
 
 C = TypeVar("C")
 
@@ -33,11 +34,13 @@ class Serving(Generic[C]):
 class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
     """One call of `serve()` on an async connection. Awaiting it waits for the deploy."""
 
-    def __init__(self, connection: C, opener: Opener) -> None:
+    def __init__(self, connection: C, opener: Opener, *, share_loop: bool = False) -> None:
         self._connection, self._opener, self._call = connection, opener, object()
         self._start: asyncio.Future[None] | None = None
-        start = opener.begin_serving(self._call)
-        if running_loop() is None:  # as in a hook of gunicorn, which cannot await
+        if (loop := running_loop()) is None and share_loop:
+            raise ConfigError("serve: share_loop=True needs a running event loop: await this call")
+        start = opener.begin_serving(self._call, loop if share_loop else None)
+        if loop is None:  # as in a hook of gunicorn, which cannot await
             start()
         else:
             self._start = in_daemon(start, "dengine_sm serve")

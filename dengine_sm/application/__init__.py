@@ -22,6 +22,7 @@ from dengine_sm.application._containers.selection import Index, Page, Selection
 from dengine_sm.application._containers.table import IndexNotReady, Table, table
 from dengine_sm.application._containers.unique_check import UniqueViolation
 from dengine_sm.application._machine import Machine, Part, Timer
+from dengine_sm.application._model.failure_commands import on_failure
 from dengine_sm.application._model.operations import (
     Command,
     Operation,
@@ -32,6 +33,7 @@ from dengine_sm.application._model.operations import (
     result_of,
 )
 from dengine_sm.application._model.periodic import cron, every
+from dengine_sm.application._model.task_options import RateLimit, RetryAfter
 from dengine_sm.application._model.tasks import (
     PendingTask,
     PermanentError,
@@ -70,7 +72,9 @@ __all__ = [
     "PendingTask",
     "PermanentError",
     "Query",
+    "RateLimit",
     "Rejected",
+    "RetryAfter",
     "SchemaError",
     "Secret",
     "Selection",
@@ -86,6 +90,7 @@ __all__ = [
     "cron",
     "current_task",
     "every",
+    "on_failure",
     "pending_tasks",
     "query",
     "require",

@@ -142,6 +142,26 @@ class WarningKind(Enum):
     Its first field is then the second, not the minute. Write five fields, or use `@every`.
     """
 
+    HIDDEN_SCHEDULE = (
+        "the periodic command {call} never runs, because a decorator above @every or @cron hides "
+        "it. Write that decorator below @command"
+    )
+    """Another decorator is written above `@every` or `@cron`.
+
+    The class then has no such command, and its schedule never runs. Write that decorator below
+    `@command`. This is only a warning in a strict machine too.
+    """
+
+    TASKS_OF_ONE_NAME = (
+        "several tasks of this module have the name {}, so the last one runs in place of all. "
+        "Define one task, and pass what differs as an argument"
+    )
+    """A factory makes several tasks of one name.
+
+    A stored task finds its function by name, so the last one runs in place of all. Define one task,
+    and pass what differs as an argument. This is only a warning in a strict machine too.
+    """
+
     SHARED_DEFAULT = (
         "{}: existing rows, and rows that older code inserts, share one value of its factory. "
         "Deploy the field with a constant default, and set it with a command"

@@ -15,7 +15,7 @@ import secrets
 from collections.abc import Awaitable, Coroutine
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import cached_property, partial
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from dengine_sm._backup.shipper import Shipper, checked_target, shown_target
 from dengine_sm._base.clock import Clock, LogClock
@@ -66,8 +66,8 @@ from dengine_sm.node._versions.upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore
 
 _FINISH_S = 15.0
-"""How long a stopping node of a shared log waits for its tasks and its accepted commands. A node
-that is cut off from the log stops waiting sooner.
+"""How long a stopping node of a shared log waits for its accepted commands, beyond the grace of its
+tasks. A node that is cut off from the log stops waiting sooner.
 """
 _LAST_SNAPSHOT_S = 120.0
 """How long a stopping node of a cluster waits for its last snapshot."""
@@ -75,6 +75,13 @@ ANSWER_S = 3.0
 """How long a node waits for the log, the backup or a task when it can also go on without them."""
 
 logger = logging.getLogger("dengine_sm.node")
+
+
+class _SupportsGrace(Protocol):
+    """A `TaskRunner` whose tasks declare how long a stop waits for them."""
+
+    def begin_finish(self) -> float:
+        """Begin no more tasks; return for how many seconds `finish` may wait for running ones."""
 
 
 class NodeCore:
@@ -274,18 +281,22 @@ class NodeCore:
         return self.last_snapshot is not None and self.last_snapshot.is_left_to_worker
 
     async def finish_tasks(self) -> None:
-        """Start no more tasks, and wait briefly for those that run; commands are still accepted."""
+        """Start no more tasks, and wait for those that run; commands are still accepted."""
         if self.runner is not None and self._stopping is None and not self.outage:
             with suppress(TimeoutError):
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(ANSWER_S + self._grace_s()):
                     await self.runner.finish()
+
+    def _grace_s(self) -> float:
+        runner = offered(self.runner, _SupportsGrace)
+        return 0 if runner is None else runner.begin_finish()
 
     async def _finish(self) -> None:
         """As the first step of a stop, wait for the running tasks and the accepted commands.
 
         If something has a deadline, an empty entry also records the present time in the log.
         """
-        async with asyncio.timeout(_FINISH_S if self.shared else None):
+        async with asyncio.timeout(_FINISH_S + self._grace_s() if self.shared else None):
             if self.runner is not None:
                 await self.runner.finish()
             # If the node is cut off, the outcome of the accepted commands stays unknown.

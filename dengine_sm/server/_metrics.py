@@ -146,6 +146,14 @@ def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
                 gauge.add_metric([state], counts.get(state, 0))
             gauge.add_metric(["waiting_for_code"], machine.get(kind, {}).get("waiting_count", 0))
             yield gauge
+        for state, text in {
+            "running": "The tasks of a function that run on this node.",
+            "waiting": "The pending and failing tasks of a function that do not run on this node.",
+        }.items():
+            gauge = GaugeMetricFamily(f"dengine_sm_function_tasks_{state}", text, labels=["name"])
+            for name, counts in tasks.get("functions", {}).items():
+                gauge.add_metric([name], counts[state] or 0)
+            yield gauge
 
 
 def _histogram(name: str, text: str, durations: Durations) -> Metric:

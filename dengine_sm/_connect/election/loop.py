@@ -32,6 +32,7 @@ from contextlib import AsyncExitStack
 
 from dengine_sm._base.call_errors import lasting_like
 from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.loop_thread import SHARED_LOOP
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.service_decimals import SERVICE_CONTEXT
 from dengine_sm._base.shortage import is_shortage
@@ -143,6 +144,7 @@ class ElectionLoop:
     async def run(self) -> None:
         """Be the primary worker or a standby worker, until `close` is called."""
         OWNER.set(self.worker)
+        SHARED_LOOP.set(self.worker.shared_loop)
         SERVICE_CONTEXT.set(self._decimal_context)
         try:
             if self.worker.directory.host:

@@ -95,6 +95,8 @@ class WorkerState:
         """
         self.node: Node | None = None
         """The running node, while this process is the primary worker."""
+        self.shared_loop: asyncio.AbstractEventLoop | None = None
+        """The event loop that has called `serve(share_loop=True)`, for the async tasks."""
         self.node_has_plugin = False
         self.is_start_interrupted = False
         """Whether Ctrl-C or a cancellation has ended a caller's wait for the node's start.

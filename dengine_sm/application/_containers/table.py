@@ -404,6 +404,21 @@ class Table(MappingContainer[K, V]):
             self._rows.update(changes)
         return [self._values.unpack(decode_prefix(row)[1]) for row in found.values()]
 
+    def _changed_by(self, changes: Mapping[bytes, bytes | None]) -> Iterator[tuple[K, V, int]]:
+        """Yield each item that unwritten changes add or delete, with 1 or -1.
+
+        This is for the node's own tables, which are never cleared.
+        """
+        if (header := changes.get(self._key)) is None:
+            return
+        prefix = _trees_in(header[_LENGTH.size :])[0][""] + b"k"
+        for place, row in changes.items():
+            if place.startswith(prefix) and ((old := self._rows.get(place)) is None) != (
+                row is None
+            ):
+                key, value = decode_prefix(row or old or b"")
+                yield self._keys.unpack(key), self._values.unpack(value), 1 if row else -1
+
     def _change(
         self,
         sort: bytes,

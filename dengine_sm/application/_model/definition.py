@@ -303,6 +303,8 @@ def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operat
                 if type(old) is Command:
                     with named("timers and clients may still call it with the earlier arguments"):
                         operations[name].signature.bind(*old.arguments)
+                    if not operations[name]._failed_tasks:
+                        operations[name]._failed_tasks = old._failed_tasks
                     if schedule := vars(old).get("schedule"):
                         if operations[name].arguments:
                             raise TypeError("expected no parameters, since it is periodic")

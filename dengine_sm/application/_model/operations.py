@@ -81,6 +81,8 @@ class Operation(Generic[M_contra, P, R_co]):
     """A method that is called through a node, or directly in a test."""
 
     is_read_only = False
+    _failed_tasks: tuple[Any, ...] = ()
+    """The tasks whose failure runs this command; see `on_failure`."""
 
     def __init__(self, function: Callable[Concatenate[M_contra, P], R_co]) -> None:
         self.function: Any = function

@@ -21,7 +21,7 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._code_warnings import WarningKind, first_line, warn
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEDULES
-from dengine_sm.application._model import wall_clock
+from dengine_sm.application._model import hidden_jobs, wall_clock
 from dengine_sm.application._model.cron import checked, next_run, next_runs
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command
@@ -145,6 +145,7 @@ def _declare(schedule: Schedule, call: C) -> C:
     # The command is copied, because it may belong to an earlier version of the class.
     call = copy(call)
     vars(call)["schedule"] = schedule
+    hidden_jobs.expect(call)
     return call
 
 

@@ -18,6 +18,7 @@ from dengine_sm.application._containers.undo import UndoLog
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
+from dengine_sm.application._model.task_search import TaskSearch
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._types.record_origins import ORIGINS, Origins
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
@@ -33,6 +34,9 @@ class Scope:
     The instance keeps all of it in the attribute `__scope__`, so that no other name is reserved on
     users' classes.
     """
+
+    task_search: TaskSearch | None = None
+    """The scan that the running command has begun in order to cancel tasks."""
 
     def __init__(self, binding: Binding, rows: Overlay, machine: Any = None) -> None:
         self.binding, self.rows = binding, rows
@@ -209,6 +213,8 @@ class Scope:
             raise
         finally:
             RUNNING.reset(outer)
+            if savepoint == 1:
+                self.task_search = None
             if identity_map is not None:
                 identity_map.queries -= read_only
             if untraced is not None:

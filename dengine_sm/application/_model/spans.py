@@ -19,8 +19,8 @@ The trace context affects neither a result nor an idempotency key. It is stored 
 whose command was sampled, until the task succeeds or is cancelled.
 
 A rejection is an answer, so its span is not an error, and has the class in
-`db.response.status_code`. Any other exception marks the span as an error, with its class in
-`error.type`.
+`db.response.status_code`. A task's `RetryAfter` is no error either. Any other exception marks the
+span as an error, with its class in `error.type`.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from typing import Any, Literal
 from dengine_sm._base import tracing
 from dengine_sm._base.codec import decode_any, encode, split_first
 from dengine_sm._base.tracing import API, PROVIDER, Carrier
+from dengine_sm.application._model.task_options import RetryAfter
 from dengine_sm.application.failures import Rejected
 
 _SYSTEM = "dengine_sm"
@@ -111,7 +112,7 @@ def _span(
             error = type(exc).__qualname__
             if isinstance(exc, Rejected) and kind != "CONSUMER":  # an answer, like HTTP's 409
                 span.set_attribute("db.response.status_code", error)
-            else:
+            elif not (isinstance(exc, RetryAfter) and kind == "CONSUMER"):
                 span.set_attribute("error.type", error)
                 span.set_status(trace.StatusCode.ERROR)
                 event = {"exception.type": error, "exception.stacktrace": _frames(exc)}

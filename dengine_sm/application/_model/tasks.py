@@ -24,8 +24,9 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from datetime import timedelta
+from decimal import localcontext
 from functools import cached_property, partial, update_wrapper
 from hashlib import sha256
 from importlib import import_module
@@ -38,7 +39,7 @@ import attrs
 from dengine_sm._base import tracing
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.defaults import keeps_defaults
-from dengine_sm.application._code_warnings import RUNNING
+from dengine_sm.application._code_warnings import RUNNING, Definition, WarningKind, first_line, warn
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import (
@@ -54,9 +55,12 @@ from dengine_sm.application._containers.layout import (
 )
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.operations import named
+from dengine_sm.application._model.task_options import RateLimit, check_limits
 from dengine_sm.application._model.task_retry_delay import backoff_ms, checked_delays, quarantine_ms
+from dengine_sm.application._model.task_search import TaskSearch
 from dengine_sm.application._model.timers import code_of
 from dengine_sm.application._types.passed_on import carries_fields, passed_on
+from dengine_sm.application._types.record_origins import arguments_in
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
 from dengine_sm.storage._overlay import Overlay
@@ -75,8 +79,8 @@ In a cluster, one node holds a lease to run tasks, and a second item follows: `[
 whether the node gives up its lease, the end of the lease that it replaces]`; see `crash_loop.py`.
 """
 DEFERRED = 1
-"""The verdict on an attempt that does not count as a failure, because it has met an unfinished
-deploy or a blocked event loop.
+"""The verdict on an attempt that does not count as a failure, because it has raised `RetryAfter`,
+or has met an unfinished deploy or a blocked event loop.
 """
 FAILED, PARKED = 1 << 60, 1 << 61
 """Two times that never come. Stored as the time of a task's next attempt, `FAILED` marks it as
@@ -112,9 +116,14 @@ class Task(Generic[P, R]):
         *,
         retry_delay: timedelta | None = None,
         max_retry_delay: timedelta | None = None,
+        concurrency: int | None = None,
+        rate_limit: RateLimit | None = None,
+        shutdown_grace: timedelta | None = None,
     ):
         self.function, self.timeout, self._names = function, timeout, names
-        self.attempts = attempts
+        self.attempts, self.shutdown_grace = attempts, shutdown_grace
+        self.concurrency, self.rate_limit = concurrency, rate_limit
+        self._is_async = inspect.iscoroutinefunction(function)
         self.name: str = function.__name__
         self._delays = checked_delays(self.name, retry_delay, max_retry_delay)
         update_wrapper(self, function, updated=())
@@ -132,7 +141,18 @@ class Task(Generic[P, R]):
             raise ValueError(f"{self.name}: expected a positive timeout, observed {timeout}")
         if attempts is not None and (type(attempts) is not int or attempts < 1):
             raise ValueError(f"{self.name}: expected 1 or more attempts, observed {attempts!r}")
-        self._known.setdefault(self.name, {})[function.__module__] = self
+        check_limits(self.name, concurrency, rate_limit, shutdown_grace)
+        namesakes = self._known.setdefault(self.name, {})
+        if (earlier := namesakes.get(function.__module__)) and earlier.function is not function:
+            # At the top of a module, a reload or a notebook's cell is replacing its task.
+            names_of_both = {getattr(one, "__qualname__", "") for one in (earlier, self)}
+            if len(names_of_both) == 1 and "<locals>" in names_of_both.pop():
+                self._warn_of_namesake()
+        namesakes[function.__module__] = self
+
+    def _warn_of_namesake(self) -> None:
+        code, line = Definition(False, None), first_line(self.function)
+        warn(WarningKind.TASKS_OF_ONE_NAME, self.name, code=code, line=line)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function."""
@@ -166,22 +186,36 @@ class Task(Generic[P, R]):
         if (key := f"{module} {self.name} {others} {digest.hex()}") not in stored:
             stored[key] = [module, self.name, others, shapes]
 
-    def _decode(self, name: str, data: Any, id: str, earlier: Sequence[dict[str, Any]]) -> Any:
-        """Decode a stored argument of the task.
+    def _decode(
+        self, name: str, data: Any, id: str, earlier: Sequence[dict[str, Any]]
+    ) -> tuple[Any, Any]:
+        """Decode a stored argument; return it, and its shape unless that is the parameter's own.
 
         If the parameter's type has since become a union, the shape that the argument was stored
         with tells which member it is.
         """
         type_ = self._types[name]
         try:
-            return call_codec(type_).decode(data)
+            return call_codec(type_).decode(data), None
         except TypeError:
             for shape in reversed(self._possible_shapes(name, id, earlier)):
                 merged = type_.merged(shape, name, merge := Merge())
                 with suppress(TypeError):
                     if not merge.problems:
-                        return type_.codec(merged).decode(data)
+                        return type_.codec(merged).decode(data), shape
             raise
+
+    def _as_stored(
+        self, name: str, stored: Sequence[Any], earlier: Sequence[dict[str, Any]]
+    ) -> tuple[Any, Any]:
+        """Return an encoded argument of a stored task, or else its default, and its shape."""
+        type_, arguments = self._types[name], stored[3]
+        if name not in arguments:
+            return call_codec(type_).encode(self._signature.parameters[name].default), type_.shape()
+        _, shape = arguments_in(
+            lambda _: self._decode(name, arguments[name], stored[0], earlier), []
+        )
+        return arguments[name], type_.shape() if shape is None else shape
 
     def _possible_shapes(self, name: str, id: str, earlier: Sequence[dict[str, Any]]) -> list[Any]:
         """Return the shapes that an argument may have been stored with, the oldest first."""
@@ -271,7 +305,23 @@ def stored_call(
     Raises:
         MissingTaskError: this program cannot run the task, but other code may be able to.
     """
-    id, module, name, arguments = stored[:4]
+    id, _, name, arguments = stored[:4]
+    found, earlier = function_of(stored, signatures, machine)
+    # The types are read outside the `try`, so a wrong annotation is a failure, not a missing task.
+    types = found._types
+    try:
+        if arguments.keys() != types.keys():
+            found._signature.bind(**arguments)
+        return found, {k: found._decode(k, data, id, earlier)[0] for k, data in arguments.items()}
+    except TypeError as exc:
+        raise MissingTaskError(f"{name}: {exc}") from None
+
+
+def function_of(
+    stored: Sequence[Any], signatures: Sequence[list[Any]], machine: Any = None
+) -> tuple[Task[Any, Any], list[dict[str, Any]]]:
+    """Return the function as `stored_call` does, and the shapes that it was ever scheduled with."""
+    module, name = stored[1:3]
     own = [one[2:] for one in signatures if one[:2] == [module, name]]
     if machine is not None and module not in Task._known.get(name, ()):
         _import_if_present(module)
@@ -286,14 +336,7 @@ def stored_call(
             text = f"this program has no task {name}; it was in the module {module}"
             raise MissingTaskError(text)
         found = known[moved.pop()]
-    # The types are read outside the `try`, so a wrong annotation is a failure, not a missing task.
-    earlier, types = [shapes for _, shapes in own], found._types
-    try:
-        if arguments.keys() != types.keys():
-            found._signature.bind(**arguments)
-        return found, {k: found._decode(k, data, id, earlier) for k, data in arguments.items()}
-    except TypeError as exc:
-        raise MissingTaskError(f"{name}: {exc}") from None
+    return found, [shapes for _, shapes in own]
 
 
 def _import_if_present(module: str) -> None:
@@ -327,6 +370,9 @@ def task(
     attempts: int | None = None,
     retry_delay: timedelta | None = None,
     max_retry_delay: timedelta | None = None,
+    concurrency: int | None = None,
+    rate_limit: RateLimit | None = None,
+    shutdown_grace: timedelta | None = None,
 ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 def task(
     function: Any = None,
@@ -336,17 +382,27 @@ def task(
     attempts: int | None = None,
     retry_delay: timedelta | None = None,
     max_retry_delay: timedelta | None = None,
+    concurrency: int | None = None,
+    rate_limit: RateLimit | None = None,
+    shutdown_grace: timedelta | None = None,
 ) -> Any:
     """Mark a function, `def` or `async def`, for `after_commit`; its parameters need types.
 
-    A wrong option raises at import. An attempt may begin up to half a second after its pause. After
-    an edit of the options, a waiting task keeps the time of its next attempt, and the new values
-    apply from that attempt on. An attempt that raises `DeployPending` is repeated, and does not
-    count as failed.
+    A wrong option raises at import. The options in effect are those of the code on the node that
+    runs the tasks. After an edit of them, a waiting task keeps the time of its next attempt, and
+    the new values apply from that attempt on. An attempt that raises `DeployPending` is repeated,
+    and does not count as failed.
+
+    Functions without a `concurrency` share 16 slots, of which retries take at most half. A free
+    slot goes to the function with the fewest running tasks.
+
+    Each attempt begins with no context variables but its trace and the service's `decimal` context.
+    Django's database connections are renewed around each `def` task, as around a request, and after
+    an async task has raised Django's `OperationalError` or `InterfaceError`.
 
     Under `connect`, async tasks share an event loop of their own, so one that blocks delays only
-    other async tasks. Their timeouts count from when they begin. Under `Node` and `dengine-sm run`,
-    they run on the node's event loop, and must not block.
+    other async tasks. Their timeouts count from when they begin. Under `serve(share_loop=True)`,
+    `Node` and `dengine-sm run`, they run on the program's event loop, and must not block.
 
     In a cluster, one node runs all tasks. Another takes over about 5 s after it dies, or to run a
     task that only newer code has. After an outage of the log, the node has 10 s to reconnect first.
@@ -355,6 +411,7 @@ def task(
 
     - After the first, it logs the names of the interrupted tasks, and runs them again.
     - After the second, it runs those tasks one at a time while all others wait, to find the cause.
+      If they are more than 16, that crash does not count, and they first run again 16 at a time.
     - After the third, it quarantines the task that was running.
 
     The node retries a quarantined task after 30 s. Each further crash makes the pause four times as
@@ -377,6 +434,12 @@ def task(
         retry_delay: the pause after the first failure, which doubles with each further one; 1 s
             unless given.
         max_retry_delay: the longest pause; unless given, 5 minutes or a longer `retry_delay`.
+        concurrency: gives the function so many slots of its own, in the whole cluster. It is no
+            lock: a thread that has timed out, or whose node is cut off, keeps running.
+        rate_limit: spaces the starts of attempts, over all functions that have the same object.
+        shutdown_grace: how long a stopping node waits for a running attempt; 2 s unless given. Like
+            `timeout`, it is real time in a sandbox too. When `auto_restore` hands the service to
+            a new instance, the wait ends in time for that handover.
     """
     make = partial(
         Task,
@@ -385,6 +448,9 @@ def task(
         names=sys._getframe(1).f_locals,
         retry_delay=retry_delay,
         max_retry_delay=max_retry_delay,
+        concurrency=concurrency,
+        rate_limit=rate_limit,
+        shutdown_grace=shutdown_grace,
     )
     return make if function is None else make(function)
 
@@ -401,6 +467,7 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
         names = [one.function.__qualname__ for one in (call, last)]
         if names[0] != names[1]:
             raise TypeError(f"{' and '.join(names)}: expected another name for one of these tasks")
+        last._warn_of_namesake()
     scope = RUNNING.get(None)
     if scope is None:
         raise TypeError("after_commit was called outside of a command")
@@ -415,6 +482,8 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
     rows.update({TASK_COUNT: encode(number)})
     new: Table[int, Any] = Table(rows, NEW_TASKS)  # calling `Table[int, Any]` would be slower
     new[number] = stored
+    if scope.task_search is not None:
+        scope.task_search.keys[id] = number
     if trace := tracing.current(only_sampled=True):
         # The trace context has a row of its own, because 0.3.0 expects six items in the task's row.
         rows.update({TASK_TRACE + id.encode(): encode(trace)})
@@ -467,26 +536,42 @@ def pending_tasks(machine: Any) -> Iterator[PendingTask]:
 
 
 def cancel_task(machine: Any, id: str) -> bool:
-    """Delete a task in a command; return False if it is not pending. It may be running."""
-    tasks = Tasks(machine.__scope__.rows)
-    key = tasks.keys_of([id]).get(id)
-    if key is not None:
-        tasks.delete(key)
-    return key is not None
+    """Delete a task in a command; return False if it is not pending.
+
+    The task does not begin once the node that runs tasks has applied the command, but it may be
+    running already. All cancellations of one command share one scan of the stored tasks.
+    """
+    scope = machine.__scope__
+    tasks = Tasks(scope.rows)
+    search = scope.task_search or TaskSearch(tasks.failing, tasks.new)
+    if scope.rows.has_savepoint:
+        scope.task_search = search
+    # The command may have deleted the task since the scan, or rolled it back.
+    if (key := search.key_of(id)) is None or tasks.table_of(key).get(key, [None])[0] != id:
+        return False
+    tasks.delete(key)
+    return True
 
 
 def run_tasks(machine: Any) -> None:
-    """Run and delete the tasks of a machine without a node, in a test; an error propagates."""
+    """Run and delete the tasks of a machine without a node, in a test; an error propagates.
+
+    So does `RetryAfter`. Limits, retries and `on_failure` need a node, as in a `sandbox`.
+    """
     tasks = Tasks(machine.__scope__.rows)
-    for key, stored in [*tasks.items()]:
+
+    def run(key: Any, stored: list[Any]) -> None:
         call, arguments = stored_call(stored, tasks.signatures())
-        token = CURRENT.set(PendingTask._of(key, stored))
-        try:
+        CURRENT.set(PendingTask._of(key, stored))
+        with localcontext():
             if inspect.iscoroutine(result := call(**arguments)):
                 asyncio.run(result)
-        finally:
-            CURRENT.reset(token)
-        tasks.delete(key)
+
+    for key, stored in [*tasks.items()]:
+        if key in tasks.table_of(key):  # an earlier task may have cancelled it
+            copy_context().run(run, key, stored)
+        if key in tasks.table_of(key):
+            tasks.delete(key)
 
 
 def _is_longer(one: Any, other: Any) -> bool:
@@ -514,13 +599,14 @@ class Tasks:
         """Yield the key and the row of each task, the failing tasks first."""
         return chain(self.failing.items(), self.new.items())
 
-    def new_from(self, number: int) -> Iterable[tuple[Any, list[Any]]]:
-        """Return the new tasks from a number on; finding that there is none costs one read."""
-        return self.new.range(number) if number <= layout.read(self._rows, TASK_COUNT, 0) else ()
+    def last_number(self) -> int:
+        """Return how many tasks were ever stored."""
+        number: int = layout.read(self._rows, TASK_COUNT, 0)
+        return number
 
-    def failing_until(self, now_ms: int) -> Iterable[tuple[Any, list[Any]]]:
-        """Return the failing tasks that are due; without failing tasks, that costs one read."""
-        return self.failing.range(None, (now_ms + 1,)) if self.failing else ()
+    def changed_by(self, changes: Mapping[bytes, bytes | None]) -> Iterator[tuple[Any, Any, int]]:
+        """Yield the key and row of each task that unwritten changes add or delete, with 1 or -1."""
+        return chain(self.new._changed_by(changes), self.failing._changed_by(changes))
 
     def keys_of(self, ids: Iterable[str]) -> dict[str, Any]:
         """Return the key under which each task is stored, by the task's id."""
@@ -607,8 +693,8 @@ class Tasks:
         noted: list[list[Any]] = layout.read(self._rows, TASK_DEATHS, [])
         return noted
 
-    def report(self, request: bytes, now_ms: int) -> None:
-        """Apply a task runner's report of its attempts.
+    def report(self, request: bytes, now_ms: int) -> list[list[Any]]:
+        """Apply a task runner's report; return the rows of the tasks that it marks as failed.
 
         It deletes the tasks that have succeeded, and postpones the others. In a cluster, it also
         takes or renews the node's lease to run tasks.
@@ -626,6 +712,7 @@ class Tasks:
         succeeded = [key for key, error, *_ in outcomes if type(key) is int and error is None]
         for id, *_ in self.new._pop_all(succeeded):
             self._delete_trace(id)
+        failed = []
         for key, error, *rest in outcomes:
             if type(key) is int and error is None:
                 continue
@@ -641,11 +728,11 @@ class Tasks:
                 self._delete_trace(stored[0])
             elif stored is not None:
                 due_ms = now_ms + (pause_ms or backoff_ms(stored[4]))
-                self.failing[max(due_ms, verdict), number] = [
-                    *stored[:4],
-                    stored[4] + (verdict != DEFERRED),
-                    error,
-                ]
+                stored = [*stored[:4], stored[4] + (verdict != DEFERRED), error]
+                self.failing[max(due_ms, verdict), number] = stored
+                if verdict == FAILED:
+                    failed.append(stored)
+        return failed
 
     def describe(self) -> dict[str, Any]:
         """Return counts, and an error, for the status; nothing if there is no task.

@@ -281,6 +281,12 @@ class Timers(StateDict[int, Scheduled]):
     def call_of(self, operation: Operation[Any, Any, Any], args: Sequence[Any]) -> bytes:
         """Encode a command's call for a timer, and store the types of its arguments."""
         values, shapes = passed_on(operation.types, args, operation.encode(args))
+        return self.encoded_call(operation, values, shapes)
+
+    def encoded_call(
+        self, operation: Operation[Any, Any, Any], values: list[Any], shapes: list[Any] | None
+    ) -> bytes:
+        """Do what `call_of` does for encoded arguments, which may have other shapes."""
         identity, signature = _signed(operation, shapes) if shapes else _signature(operation)
         if identity not in self.signatures:
             self.signatures[identity] = signature

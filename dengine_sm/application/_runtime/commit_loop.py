@@ -29,8 +29,8 @@ from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._runtime.state import ApplicationState, Maintenance
 from dengine_sm.application._runtime.watchdog import TimerNote
 from dengine_sm.application._runtime.write_lease import Attempts, WriteLease
+from dengine_sm.application._tasks.quarantine import report_parked
 from dengine_sm.application._tasks.scheduler import TaskRunner
-from dengine_sm.application._tasks.workers import report_parked
 from dengine_sm.application.failures import SchemaError, _CrashAnswer, answer_of, outdated
 from dengine_sm.contract import ApplyResult, EvaluationContext, Outcome
 from dengine_sm.errors import (

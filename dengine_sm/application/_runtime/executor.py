@@ -19,7 +19,7 @@ from dengine_sm.application._code_warnings import Code, StrictError
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import NEXT_DUE, OLD_CALLS, SCHEMA, SERVICE
-from dengine_sm.application._model import periodic, schema, spans, wall_clock
+from dengine_sm.application._model import failure_commands, periodic, schema, spans, wall_clock
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.decimals import run_in
 from dengine_sm.application._model.definition import MachineClass
@@ -182,7 +182,8 @@ class Evaluation:
                 run = self.run_once if request.once else self.run_call
                 answers.append(run(request, (seed, len(answers))))
             elif request.startswith(TASK_REPORT):
-                Tasks(rows).report(request, self.elapsed_ms)
+                if failed := Tasks(rows).report(request, self.elapsed_ms):
+                    failure_commands.schedule(self.scope, self.newest, failed)
                 answers.append((True, None))
             elif request.startswith(calls.ERASE):
                 answers.append(purge.execute(self, request))

@@ -30,6 +30,7 @@ from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.scope import OwnRows
+from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._model.waiting_jobs import WaitingJobs
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_metadata import Notes, outcomes_of
@@ -37,10 +38,12 @@ from dengine_sm.application._runtime.effects import NO_ENTRY, Effect, Progress
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.watchdog import Watchdog
+from dengine_sm.application._tasks.backlog import Backlog
 from dengine_sm.application.failures import SchemaError, outdated
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._closable import ClosableView
 from dengine_sm.storage._machine import Storage
+from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import DATA, STATE, Rows
 from dengine_sm.storage._store import refuse
 from dengine_sm.storage.engine import View
@@ -96,6 +99,13 @@ class ApplicationState(ReadableState):
         """Whether this node runs timers and tasks; False while its process is not the service."""
         self.has_neglected_tasks = False
         """Whether this node, which is not the service, has seen that no node runs the due tasks."""
+        self.tasks = Tasks(Overlay(self.rows))
+        """The present tasks. A thread that does not write may only look up single tasks here."""
+        self.backlog = Backlog(self.reading_tasks)
+        self.taken_tasks: Callable[[], dict[Any, str | None] | None] = lambda: None
+        """Returns the name of each running task by its key, with None for a task that has just
+        ended. It returns None if this node does not run the tasks.
+        """
         self.waiting_tasks: dict[Any, str] = {}
         self.waiting_timers: dict[int, tuple[str, int]] = {}
         """The command and due time of each timer that this code cannot run, by timer number."""
@@ -109,6 +119,7 @@ class ApplicationState(ReadableState):
     def open(self) -> None:
         """Begin to read from the engine, which was just opened."""
         self.rows = _LiveRows(self.store)
+        self.tasks = Tasks(Overlay(self.rows))
         self.reload()
 
     def reload(self) -> None:
@@ -116,6 +127,7 @@ class ApplicationState(ReadableState):
         self.progress = Progress.unpack(self.store.get(STATE))
         self.watched = {key: self.store.get(key) for key in _WATCHED}
         self._note_schema(self.store.get(SCHEMA))
+        self.backlog.reset()
 
     def _note_schema(self, row: bytes | None) -> None:
         self.schema_row, self.version = row, decode_prefix(row)["version"] if row else 0
@@ -156,6 +168,12 @@ class ApplicationState(ReadableState):
         """
         with closing(ClosableView(self.view())) as rows:
             yield rows
+
+    @contextmanager
+    def reading_tasks(self) -> Iterator[Tasks]:
+        """Yield the tasks in a read view of the present rows."""
+        with closing(self.view()) as rows, self.errors("read"):
+            yield Tasks(Overlay(rows))
 
     def has_tasks(self) -> bool:
         """Tell whether any task is pending."""
@@ -271,15 +289,20 @@ class ApplicationState(ReadableState):
         """
         if (rehearsal := self.rehearsal) is not None:
             rehearsal.note(self.progress.index, progress.index, changes)
+        has_tasks = NEW_TASKS in changes or FAILING_TASKS in changes
         try:
-            self.store.write(changes)
+            if has_tasks:
+                with self.backlog.writing(self.tasks, changes):
+                    self.store.write(changes)
+            else:
+                self.store.write(changes)
         except BaseException as exc:
             self._storage.fail(exc, changes)
         self.progress, self._known = progress, (changes[STATE], progress)
         for key in _WATCHED:
             if key in changes:
                 self.watched[key] = changes[key]
-        if NEW_TASKS in changes or FAILING_TASKS in changes:
+        if has_tasks:
             self.on_tasks()
         if SCHEMA in changes:
             self._note_schema(changes[SCHEMA])

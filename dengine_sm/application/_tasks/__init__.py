@@ -1,1 +1,9 @@
-"""Runs the tasks that commands have stored, and lets operators manage them."""
+"""Runs the tasks that commands have stored, and lets operators manage them.
+
+scheduler   the loop of a node's task runner, which drives the others
+lease       decides whether this node of a cluster runs the tasks
+backlog     knows the next tasks of each function
+slots       gives them the free slots, in the order of `turns` and as `quarantine` allows
+workers     runs each `attempt` in a thread or on the `task_loop`; `verdicts` judges its end
+reports     commits the outcomes
+"""

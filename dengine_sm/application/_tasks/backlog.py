@@ -1,26 +1,202 @@
-"""Finds the stored tasks that are due."""
+"""Counts the stored tasks of each function, and keeps the keys of its next ones.
+
+The tables of tasks are not sorted by function. So a cursor reads them once, in steps, and from then
+on each write tells the backlog what has changed. Nothing of this is stored, so nodes of earlier
+releases may change the tables too.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import chain, islice
-from typing import Any
+import threading
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from itertools import islice
+from typing import Any, TypeAlias
 
-from dengine_sm.application._model.tasks import Tasks
-from dengine_sm.application._tasks.workers import AT_ONCE, Attempts
+import attrs
+
+from dengine_sm.application._model.tasks import FAILED, Tasks
+
+Lane: TypeAlias = tuple[str, str, bool]
+"""The tasks that wait in one line: a function's module and name, and whether they are retries."""
+
+_KEPT_KEYS = 512
+"""How many keys of one lane are kept in memory."""
+_STEP_ROWS = 500
+
+
+def lane_of(key: Any, stored: list[Any]) -> Lane:
+    """Return the lane of a stored task."""
+    return stored[1], stored[2], type(key) is not int
+
+
+def due_ms(key: Any) -> int:
+    """Return the elapsed time at which the task with a key is due."""
+    return 0 if type(key) is int else int(key[0])
+
+
+@attrs.define
+class _Line:
+    """The tasks of one lane."""
+
+    count: int = 0
+    """How many are stored, including those that were taken."""
+    keys: list[Any] = attrs.Factory(list)
+    """The sorted keys of the first tasks that were not taken."""
+    rest: tuple[Any, Any] | None = None
+    """The least and the greatest key that the later tasks can have; None if there are none."""
+
+    def add(self, key: Any) -> None:
+        if self.rest is None or key < self.rest[0]:
+            at = bisect_left(self.keys, key)
+            if self.keys[at : at + 1] != [key]:
+                self.keys.insert(at, key)
+            if len(self.keys) <= _KEPT_KEYS:
+                return
+            key = self.keys.pop()
+        first, last = self.rest or (key, key)
+        self.rest = min(first, key), max(last, key)
+
+    def discard(self, key: Any) -> None:
+        at = bisect_left(self.keys, key)
+        if self.keys[at : at + 1] == [key]:
+            del self.keys[at]
+
+    def is_short(self) -> bool:
+        return self.rest is not None and len(self.keys) <= _KEPT_KEYS // 2
 
 
 class Backlog:
-    """Reads the due tasks that neither run nor wait for other code."""
+    """The pending and failing tasks of one state, by lane; any thread may use it.
 
-    def __init__(self, attempts: Attempts, waiting: dict[Any, str]) -> None:
-        self._attempts, self._waiting, self.next_new = attempts, waiting, 0
+    It costs nothing before the first `read`.
 
-    def due(self, tasks: Tasks, now_ms: int) -> Iterator[tuple[Any, list[Any]]]:
-        """Yield the due tasks that have not begun: some failing tasks, and then the new tasks.
+    Args:
+        reading: yields the tasks in a read view of the present rows.
+    """
 
-        Failing tasks get at most half of the threads, so that new tasks are not starved.
-        """
-        failing = (one for one in tasks.failing_until(now_ms) if one[0] not in self._waiting)
-        rows = chain(islice(failing, AT_ONCE // 2), tasks.new_from(self.next_new))
-        return (row for row in rows if row[0] not in self._attempts.keys)
+    def __init__(self, reading: Callable[[], AbstractContextManager[Tasks]]) -> None:
+        self._reading = reading
+        self._lines: dict[Lane, _Line] = {}
+        self._uncounted: dict[bool, tuple[Any, Any]] | None = None
+        """The keys `[start, stop)` that the cursor has yet to read, by whether they are retries."""
+        self._lock = threading.Lock()
+        """Guards `_lines`. It is never held during a call of the engine."""
+        self._rows_lock = threading.Lock()
+        """Keeps a write from coming between a read of rows and their entry into `_lines`."""
+
+    def reset(self) -> None:
+        """Forget everything, so that `read` begins again."""
+        with self._rows_lock, self._lock:
+            self._lines, self._uncounted = {}, None
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether the cursor has read all rows."""
+        return self._uncounted == {}
+
+    def counts(self) -> Counter[str]:
+        """Return how many of the counted tasks each function has, by its name."""
+        counts = Counter[str]()
+        with self._lock:
+            for (_, name, _), line in self._lines.items():
+                counts[name] += line.count
+        return counts
+
+    def fronts(self) -> dict[Lane, Any]:
+        """Return the key of the next task of each lane."""
+        with self._lock:
+            return {lane: line.keys[0] for lane, line in self._lines.items() if line.keys}
+
+    def take(self, lane: Lane, key: Any) -> None:
+        """Remove a key from its line. Reading on may bring it back while its task is stored."""
+        with self._lock:
+            if line := self._lines.get(lane):
+                line.discard(key)
+
+    def put_back(self, lane: Lane, key: Any) -> None:
+        """Undo `take`."""
+        with self._lock:
+            if (line := self._lines.get(lane)) and due_ms(key) < FAILED:
+                line.add(key)
+
+    @contextmanager
+    def writing(self, stored: Tasks, changes: Mapping[bytes, bytes | None]) -> Iterator[None]:
+        """Follow the changes that the block writes to the rows of `stored`."""
+        with self._rows_lock:
+            found = () if self._uncounted is None else stored.changed_by(changes)
+            changed = [(lane_of(k, one), k, by) for k, one, by in found if due_ms(k) < FAILED]
+            yield
+            uncounted = self._uncounted or {}
+            with self._lock:
+                for lane, key, by in changed:
+                    if by < 0 and (line := self._lines.get(lane)):
+                        line.discard(key)
+                    start, stop = uncounted.get(lane[2], (key, key))
+                    if not start <= key < stop:
+                        self._count(lane, key, by)
+
+    def _count(self, lane: Lane, key: Any, by: int) -> None:
+        line = self._lines.get(lane) or self._lines.setdefault(lane, _Line())
+        line.count += by
+        if by > 0:
+            line.add(key)
+        elif not line.count:
+            del self._lines[lane]
+
+    def is_behind(self) -> bool:
+        """Tell whether `read` has something to do."""
+        return not self.is_counted or self._short_lane() is not None
+
+    def _short_lane(self) -> Lane | None:
+        with self._lock:
+            for lane, line in self._lines.items():
+                if line.is_short():
+                    return lane
+        return None
+
+    def read(self) -> None:
+        """Read a bounded number of rows, to count on and to refill a line that runs short."""
+        with self._rows_lock, self._reading() as tasks:
+            if self._uncounted is None:
+                self._uncounted = {True: ((0, 0), (FAILED, 0)), False: (0, tasks.last_number() + 1)}
+            for is_retry, (start, stop) in [*self._uncounted.items()]:
+                found, resume = _step(tasks, start, stop, _STEP_ROWS)
+                with self._lock:
+                    for lane, key in found:
+                        self._count(lane, key, 1)
+                if resume is None:
+                    del self._uncounted[is_retry]
+                else:
+                    self._uncounted[is_retry] = resume, stop
+            if short := self._short_lane():
+                self._refill(tasks, short)
+
+    def _refill(self, tasks: Tasks, short: Lane) -> None:
+        with self._lock:
+            # The line moves to the end, so that short lines take turns.
+            self._lines[short] = line = self._lines.pop(short)
+            assert line.rest is not None
+            start, room = line.rest[0], _KEPT_KEYS - len(line.keys)
+        found, resume = _step(tasks, start, None, room)
+        with self._lock:
+            # The rows serve every line that continues among them. Otherwise functions whose tasks
+            # alternate would each read all rows.
+            for lane, line in self._lines.items():
+                if line.rest is None or lane[2] != short[2]:
+                    continue
+                first, last = line.rest
+                if start <= first and (resume is None or first < resume):
+                    line.rest = None if resume is None or last < resume else (resume, last)
+                    for other, key in found:
+                        if other == lane and first <= key <= last:
+                            line.add(key)
+
+
+def _step(tasks: Tasks, start: Any, stop: Any, most: int) -> tuple[list[tuple[Lane, Any]], Any]:
+    """Return the lanes and keys of the first tasks of a range, and the next key or None."""
+    rows = islice(tasks.table_of(start).range(start, stop), most + 1)
+    found = [(lane_of(key, stored), key) for key, stored in rows]
+    return found, found.pop()[1] if len(found) > most else None

@@ -25,7 +25,7 @@ ALONE_AFTER, PARKED_AFTER = 2, 3
 after `PARKED_AFTER` deaths. A single death changes nothing, because a deploy may have caused it.
 """
 _ROOM = 1024
-"""The bytes that the note's file has for the running tasks, which is enough for 30 of them."""
+"""The bytes that the note's file has for the running tasks at first; enough for 30 of them."""
 
 
 class _Descriptor(int):
@@ -103,6 +103,14 @@ class TaskNote:
             self._encoded[key] = encode([key, self.deaths.get(key, (0, 0))[0] + 1, code])
             self._update_content()
 
+    def undo_begin(self, key: Any) -> None:
+        """Note that a task has not run after all, so that its earlier deaths still count."""
+        if key not in self.deaths:
+            self.forget(key)
+        elif self._path is not None:
+            self._encoded[key] = encode([key, *self.deaths[key]])
+            self._update_content()
+
     def forget(self, key: Any) -> None:
         """Note that a task has ended, or is gone."""
         self.deaths.pop(key, None)
@@ -113,6 +121,8 @@ class TaskNote:
         if self._path is not None:
             # This is a CBOR array of indefinite length, so leftovers of a longer one are not read.
             data = b"".join([b"\x9f", *self._encoded.values(), b"\xff"])
+            if len(data) > len(self._content):  # a buffer cannot grow while it is being written
+                self._content = bytearray(data.ljust(2 * len(data), b"\0"))
             self._content[: len(data)] = data
             if self._fd is None:
                 with suppress(OSError):
@@ -120,9 +130,10 @@ class TaskNote:
 
     def flush(self) -> None:
         """Return when the file has all changes that were made before this call."""
-        if (fd := self._fd) is not None:
+        fd, written = self._fd, None
+        while fd is not None and written is not self._content:  # a larger buffer may replace it
             with suppress(OSError):
-                os.pwrite(fd, self._content, 0)
+                os.pwrite(fd, written := self._content, 0)
 
     def close(self) -> None:
         """Close the file at an orderly stop, without counting a death for tasks that still run."""

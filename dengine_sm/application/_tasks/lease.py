@@ -9,11 +9,9 @@ from typing import Any, Protocol
 
 from dengine_sm._base.signatures import offered
 from dengine_sm.application._model import schema_agreement
-from dengine_sm.application._model.tasks import LEASE_MS, Tasks
+from dengine_sm.application._model.tasks import LEASE_MS
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.contract import EvaluationContext
-from dengine_sm.storage._overlay import Overlay
-from dengine_sm.storage._rows import Rows
 from dengine_sm.storage._store import engine_errors
 
 _DRAIN_S, _ABSTAIN_S, _HAND_OVER_S = 2.0, 1.5, 20.0
@@ -114,16 +112,17 @@ class TaskLease:
         """Note that no task was stored until now, so that none has been neglected."""
         self._attended_s = time.monotonic()
 
-    def is_handing_over(self, tasks: Tasks, rows: Rows, waiting: dict[Any, str]) -> bool:
+    def is_handing_over(self, waiting: dict[Any, str]) -> bool:
         """Tell whether to start no task, so as to hand over the task lease.
 
         Another node can then try the tasks in `waiting`, which this node's code cannot run.
         """
         if (now_s := time.monotonic()) < self._hand_over_s:
             return False
-        for key in [key for key in waiting if key not in tasks.table_of(key)]:
+        state: ApplicationState = self._context.machine().state
+        for key in [key for key in waiting if key not in state.tasks.table_of(key)]:
             del waiting[key]
-        others = schema_agreement.offers(rows, self._context.node).values()
+        others = schema_agreement.offers(state.rows, self._context.node).values()
         has_peers = any(one.runs_jobs for one in others)
         if waiting and has_peers and now_s < self._hand_over_s + _DRAIN_S:
             return True
@@ -171,4 +170,4 @@ class TaskLease:
     def _stored(self) -> tuple[str, int]:
         state: ApplicationState = self._context.machine().state
         with engine_errors(state.directory, "read"):
-            return Tasks(Overlay(state.rows)).runner()
+            return state.tasks.runner()

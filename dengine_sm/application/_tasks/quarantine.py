@@ -1,74 +1,111 @@
-"""Decides what happens to the tasks that may have killed a process."""
+"""Decides how tasks run after a process has died; `crash_loop.py` counts the deaths."""
 
 from __future__ import annotations
 
-from itertools import islice
-from typing import Any, TypeAlias
+import logging
+import math
+from collections import Counter
+from collections.abc import Collection
+from typing import Any
 
-from dengine_sm.application._model.tasks import Tasks, code_in
-from dengine_sm.application._tasks.workers import Attempts
+from dengine_sm.application._model.tasks import PARKED, Tasks, is_edited, state_of
+from dengine_sm.application._tasks.attempt import Outcome
+from dengine_sm.application._tasks.backlog import Lane, due_ms, lane_of
+from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
+from dengine_sm.application._tasks.turns import SHARED_SLOTS
 
-_Due: TypeAlias = list[tuple[Any, list[Any]]]
+_MOST_INHERITED = 256
+"""How many of the tasks that were due at a takeover are announced, in each lane."""
+
+logger = logging.getLogger("dengine_sm.application")
 
 
 class Quarantine:
-    """Lets suspected tasks run alone, and has them recorded before they begin."""
+    """Lets the suspects of a crash run alone, parks the guilty task, and retries it.
 
-    def __init__(self, attempts: Attempts) -> None:
-        self._attempts = attempts
-        self.retries: list[tuple[Any, list[Any]]] = []
-        """The quarantined task that is about to be retried, as a list of at most one key and row.
-        The retry may kill the process, so it begins only after the time of the next retry is
-        committed.
+    The lock of `Slots` guards this object and its note.
+    """
+
+    def __init__(self, note: TaskNote) -> None:
+        self.note = note
+        self.front: dict[Lane, Any] = {}
+        """The key of a suspected or parked task that goes before the others of its lane."""
+        self.has_suspects = False
+        """Whether no task but that in `front` may begin."""
+        self.most_running = math.inf
+        """A limit on the running tasks of all functions together."""
+        self._takeover: tuple[int, int] | None = None
+        """The number of the newest task, and the elapsed time, when this node took the task lease.
+        A task that was due then may have killed the previous holder.
         """
-        self._inherited: set[Any] = set()
-        """The keys of the tasks that were due when this node took the task lease. One of them may
-        have killed the previous holder.
+        self._inherited = Counter[Lane]()
+
+    def note_takeover(self, tasks: Tasks, now_ms: int) -> None:
+        """Note that this node is about to take the task lease."""
+        self._takeover = tasks.last_number(), now_ms
+        self._inherited.clear()
+
+    def review(self, tasks: Tasks, taken: Collection[Any]) -> dict[Any, Outcome]:
+        """Choose the suspect that runs next; return the outcomes that park the guilty tasks.
+
+        `taken` has the keys of the tasks that run, or whose outcomes are not committed yet.
         """
-        self.announced: dict[Any, int] = {}
-        """The tasks that this node records in the log as running, so that the next holder of the
-        task lease can tell which tasks may have killed this process. It maps each task's key to the
-        digest of its code, and includes the tasks that the next commit will record.
+        suspects, parked = self._suspects(tasks), {}
+        for key, stored in suspects:
+            deaths, code = self.note.deaths[key]
+            if deaths >= PARKED_AFTER and key not in taken:
+                error = f"the process died {deaths} times while it ran"
+                parked[key] = Outcome(error, PARKED + code)
+                report_parked(stored)
+        self.has_suspects = bool(suspects)
+        self.front = {} if taken or parked else {lane_of(*one): one[0] for one in suspects[:1]}
+        return parked
+
+    def _suspects(self, tasks: Tasks) -> list[tuple[Any, list[Any]]]:
+        note, found = self.note, []
+        for key, (deaths, code) in [*note.deaths.items()]:
+            if (stored := tasks.table_of(key).get(key)) is None or is_edited(stored, code):
+                note.forget(key)
+                note.flush()
+            elif deaths >= ALONE_AFTER:
+                found.append((key, stored))
+        if len(found) > SHARED_SLOTS:
+            # So many would take too long one by one. Their last crash is not counted, and they run
+            # in a group that is small enough for the next crash to leave few suspects.
+            note.load([key, 1, code] for key, (_, code) in note.deaths.items())
+            self.most_running = SHARED_SLOTS
+            return []
+        if not note.deaths:
+            self.most_running = math.inf
+        return found
+
+    def plan_retry(self, tasks: Tasks, taken: Collection[Any], now_ms: int) -> None:
+        """Let a parked task run next if its back-off has ended; call this after `review`."""
+        for key, stored in tasks.due_in_quarantine(now_ms):
+            if not self.has_suspects and "parked" not in map(state_of, taken):
+                self.front = {lane_of(key, stored): key}
+
+    def take(self, lane: Lane, key: Any) -> bool:
+        """Note that a task gets a slot; return whether a report has to announce it first.
+
+        If the task then kills the process, the log already has that death, or for a parked task the
+        next back-off.
         """
+        if self.front.pop(lane, None) and state_of(key) == "parked":
+            return True
+        if self._takeover is None:  # a lone node notes each task in its file
+            return False
+        self._inherited[lane] += 1
+        number, time_ms = self._takeover
+        was_due = key <= number if type(key) is int else due_ms(key) <= time_ms
+        return key in self.note.deaths or (was_due and self._inherited[lane] <= _MOST_INHERITED)
 
-    def without_suspects(self, tasks: Tasks, due: _Due) -> tuple[_Due, bool]:
-        """Return the tasks that may begin, and whether any task is suspected of killing a process.
 
-        A suspected task runs alone, so no other task may begin meanwhile.
-        """
-        suspects = self._attempts.suspects(lambda key: tasks.table_of(key).get(key))
-        if not suspects:
-            return due, False
-        self._attempts.park_killers(suspects)
-        return [] if self._attempts.keys else suspects[:1], True
-
-    def prepare_lease(self, tasks: Tasks, due: _Due, was_holder: bool) -> None:
-        """Prepare the request with which this node takes the task lease.
-
-        The previous holder may have been killed by a task. So this loads the stored counts of
-        process deaths per task, and chooses the due tasks to record as running before they begin.
-        """
-        # Otherwise the stored counts include this process's own running attempts.
-        if not (was_holder or self._attempts.keys):
-            self.announced.clear()
-            self._attempts.load_note(tasks.deaths())
-        self._inherited = {key for key, _ in due}
-        self.announce(self.without_suspects(tasks, due)[0])
-
-    def needs_announcement(self, key: Any) -> bool:
-        """Tell whether the log has to record a task as running before it begins."""
-        return key in self._inherited or self._attempts.has_died_in(key)
-
-    def announce(self, due: _Due) -> None:
-        """Choose the tasks to record in the log as running, before they begin.
-
-        If one of them kills the process, the next holder of the task lease can then count that.
-        Only tasks that may have killed a process before are chosen, and at most one per free
-        thread.
-        """
-        attempts = self._attempts
-        next_ones = islice(
-            (one for one in due if one[0] not in attempts.keys), max(0, attempts.room())
-        )
-        self.announced = {k: code for k, code in self.announced.items() if k in attempts.keys}
-        self.announced |= {k: code_in(one) for k, one in next_ones if self.needs_announcement(k)}
+def report_parked(stored: list[Any]) -> None:
+    """Log that a task is parked."""
+    logger.error(
+        "the task %s %s is parked, because the process died whenever it ran. It is retried with a "
+        "back-off of up to a day, and when a node starts with that function edited; or use "
+        "'dengine-sm tasks retry' or 'cancel'",
+        *(stored[2], stored[0]),
+    )

@@ -7,45 +7,79 @@ from contextlib import contextmanager
 from typing import Any
 
 from dengine_sm._base.codec import encode
-from dengine_sm.application._model.tasks import TASK_REPORT
+from dengine_sm.application._model.tasks import TASK_REPORT, Tasks, state_of
+from dengine_sm.application._tasks.attempt import Attempt, Stage
 from dengine_sm.application._tasks.lease import TaskLease
-from dengine_sm.application._tasks.quarantine import Quarantine
-from dengine_sm.application._tasks.workers import Attempts
+from dengine_sm.application._tasks.slots import Slots
 
 
 class Reports:
     """Makes the reports of one node, whose name is empty unless it is in a cluster."""
 
-    def __init__(
-        self, node: str, attempts: Attempts, lease: TaskLease, quarantine: Quarantine
-    ) -> None:
-        self._node, self._attempts = node, attempts
-        self._lease, self._quarantine = lease, quarantine
+    def __init__(self, node: str, slots: Slots, lease: TaskLease) -> None:
+        self._node, self._slots, self._lease = node, slots, lease
+        self.is_committing = False
+
+    def has_news(self) -> bool:
+        """Tell whether an attempt has ended, or waits for its announcement."""
+        with self._slots.lock:
+            return bool(self._slots.outcomes or self._unannounced())
+
+    def has_other_deaths(self, tasks: Tasks) -> bool:
+        """Tell whether the counts of deaths that a cluster has stored are out of date."""
+        return bool(self._node) and self._deaths() != tasks.deaths()
+
+    def _unannounced(self) -> list[Attempt]:
+        return [one for one in self._slots.attempts.values() if one.stage is Stage.UNANNOUNCED]
+
+    def _deaths(self) -> list[list[Any]]:
+        with self._slots.lock:
+            running = {
+                key: one.code
+                for key, one in self._slots.attempts.items()
+                if one.is_recorded and state_of(key) != "parked"
+            }
+            return self._slots.note.listed(running)
 
     @contextmanager
-    def next(self, traces: dict[Any, Any]) -> Iterator[bytes]:
+    def next(self) -> Iterator[bytes]:
         """Yield the next report, which the block has to commit."""
-        outcomes = [(key, *one) for key, one in self._attempts.outcomes.copy().items()]
-        # The next back-off is committed before a retry begins, since that may kill the process.
-        retries, self._quarantine.retries = self._quarantine.retries, []
-        announced = [(key, stored[5], key[0]) for key, stored in retries]
+        slots, lease = self._slots, self._lease
+        with slots.lock:
+            outcomes = [(key, *one) for key, one in slots.outcomes.items()]
+            announced = self._unannounced()
+        # Parking a task again commits its next back-off, before its retry may kill the process.
+        retries = [(one.key, "", one.key[0]) for one in announced if state_of(one.key) == "parked"]
+        self.is_committing = True
         try:
-            yield (self.request(outcomes + announced))
+            yield self._encoded([*outcomes, *retries])
         finally:
-            has_given_up, self._lease.gives_up = self._lease.gives_up, False
-        self._lease.note_report(has_given_up=has_given_up)
-        for key, stored in retries:
-            self._attempts.add(key, stored, traces.get(key, {}))
-        for key, *_ in outcomes:
-            self._attempts.forget(key)
-            self._quarantine.announced.pop(key, None)
+            self.is_committing = False
+            has_given_up, lease.gives_up = lease.gives_up, False
+        lease.note_report(has_given_up=has_given_up)
+        with slots.lock:
+            for one in announced:
+                one.stage = Stage.ANNOUNCED
+            for key, *_ in outcomes:
+                del slots.outcomes[key]
 
-    def request(self, outcomes: list[Any]) -> bytes:
-        """Encode a report with some outcomes."""
-        request = TASK_REPORT + encode([self._node, outcomes])
+    def last(self, tasks: Tasks, now_ms: int) -> bytes | None:
+        """Return the report with which a stopping node ends its lease; None if it needs none.
+
+        An orderly stop must not count as a death during the tasks that still run. The node keeps
+        the lease while such a task may be running.
+        """
+        with self._slots.lock:
+            for one in self._slots.attempts.values():
+                one.is_recorded = False
+        has_time = self._lease.end_ms() > now_ms
+        if not (self._lease.is_held and (has_time or self.has_other_deaths(tasks))):
+            return None
+        self._lease.gives_up = not self._slots.is_busy
+        return self._encoded([])
+
+    def _encoded(self, outcomes: list[Any]) -> bytes:
+        report = TASK_REPORT + encode([self._node, outcomes])
         if not self._node:
-            return request
-        running = {} if self._lease.gives_up else self._quarantine.announced
-        return request + encode(
-            [self._attempts.note(running), self._lease.gives_up, self._lease.replaces_ms]
-        )
+            return report
+        return report + encode([self._deaths(), self._lease.gives_up, self._lease.replaces_ms])

@@ -8,34 +8,33 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from itertools import islice
-from typing import Any
+from typing import Any, Protocol
 
-from dengine_sm._base import tracing
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.ticks import until_tick
-from dengine_sm.application._containers.layout import TASK_SIGNATURES
-from dengine_sm.application._model.tasks import (
-    FAILED,
-    Tasks,
-    defined_tasks,
-    state_of,
-)
+from dengine_sm.application._model.tasks import defined_tasks
 from dengine_sm.application._runtime.state import ApplicationState
-from dengine_sm.application._tasks.backlog import Backlog
+from dengine_sm.application._tasks.backlog import due_ms
+from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.lease import TaskLease
-from dengine_sm.application._tasks.quarantine import Quarantine
 from dengine_sm.application._tasks.reports import Reports
-from dengine_sm.application._tasks.workers import Attempts
+from dengine_sm.application._tasks.slots import Slots
+from dengine_sm.application._tasks.workers import Workers
 from dengine_sm.contract import EvaluationContext
 from dengine_sm.errors import DEngineError
-from dengine_sm.storage._overlay import Overlay
-from dengine_sm.storage._store import engine_errors
 
-_READ_AHEAD = 256
 _POLL_S = 0.5
 _FINISH_S = 2.0
+"""The default of `shutdown_grace`, and how long a stop waits for the last report."""
+_FINISH_POLL_S = 0.005
 
 logger = logging.getLogger("dengine_sm.application")
+
+
+class _SupportsElapsed(Protocol):
+    """An `EvaluationContext` whose elapsed time any thread may read."""
+
+    elapsed_ms: Callable[[], int]
 
 
 class TaskRunner:
@@ -53,171 +52,197 @@ class TaskRunner:
         self, context: EvaluationContext, commit: Callable[[bytes], Awaitable[object]]
     ) -> None:
         self._context, self._commit = context, commit
+        self._state: ApplicationState = context.machine().state
+        clock = offered(context, _SupportsElapsed)
+        self._elapsed_ms = clock.elapsed_ms if clock else lambda: context.stamp()[1]
         self._wake, self._is_idle = asyncio.Event(), asyncio.Event()
-        note = None if context.node else context.directory / "TASKS"
-        self._attempts = Attempts(context.machine().state.newest, self._wake.set, note)
+        note = TaskNote(None if context.node else context.directory / "TASKS")
+        self._slots = Slots(self._state.backlog, note, self._now_ms)
+        self._workers = Workers(self._state, self._slots, self._wake.set)
+        self._lease = TaskLease(context, self._now_ms, self._has_due)
+        self._reports = Reports(context.node, self._slots, self._lease)
         self._waiting: dict[Any, str] = {}
         """The names of the tasks that this program cannot run, by task key. They wait for a node or
         a deploy that has their code.
         """
-        self._signatures: bytes | None = None
         self._warned: set[str] = set()
         self._defined = defined_tasks()
-        self._backlog = Backlog(self._attempts, self._waiting)
-        self._quarantine = Quarantine(self._attempts)
-        self._traces: dict[Any, tracing.Carrier] = {}
-        """The trace contexts of the tasks that are about to begin, by their keys."""
-        self._is_finishing = self._has_tasks = False
-        self._finish_s = math.inf
-        self._lease = TaskLease(context, self._now_ms, self._has_due)
-        self._reports = Reports(context.node, self._attempts, self._lease, self._quarantine)
+        self._is_finishing = False
+        self._stop_s = self._reported_s = math.inf
+        """When the stop began, and until when it waits for the report of the last outcomes."""
 
     async def run(self) -> None:
         """Start tasks as they become due, until it is cancelled."""
         try:
             while True:
-                self._wake.clear()
-                self._attempts.end_overdue()
-                self._set_missing_aside()
                 try:
+                    self._catch_up()
                     await self._lease.watch()
-                    if self._start_due() or self._attempts.outcomes:
-                        with self._reports.next(self._traces) as report:
-                            await self._commit(report)
+                    if self._start_due() or self._reports.has_news():
+                        await self._report()
                         continue
                 except DEngineError as exc:
                     logger.debug("tasks are postponed: %s", exc)
                     await asyncio.sleep(_POLL_S)
                     continue
-                if not self._attempts.keys:
+                if self._slots.is_idle() and not (self._workers.missing or self._must_read()):
                     self._is_idle.set()
                 await self._pause()
         finally:
-            self._attempts.close()
+            await self._workers.close()
+
+    def _catch_up(self) -> None:
+        """Take note of timeouts, of missing code and of a rebuilt state; read on in the backlog."""
+        self._wake.clear()
+        self._workers.end_overdue()
+        self._state = state = self._context.machine().state
+        state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
+        state.taken_tasks = self._taken
+        self._workers.follow(state)
+        self._set_missing_aside()
+        if self._must_read():
+            state.backlog.read()
+
+    def _must_read(self) -> bool:
+        state = self._state
+        if self._is_finishing or not (state.backlog.is_behind() and state.has_tasks()):
+            return False
+        # A node that is not the service only needs to know whether any task is due.
+        return state.runs_jobs or not self._has_due_in_backlog()
 
     async def _pause(self) -> None:
-        """Wait until woken, or until the next poll.
+        """Wait until woken, until a task becomes ready, or until the next poll.
 
         Without tasks it polls less often. A commit that adds a task wakes the runner, so only a
         rebuilt state can bring tasks unnoticed.
         """
-        pause_s = until_tick(_POLL_S * (1 if self._has_tasks or self._attempts.keys else 4))
+        if self._must_read():
+            await asyncio.sleep(0)
+            return
+        has_tasks = self._state.has_tasks()
+        pause_s = until_tick(_POLL_S * (1 if has_tasks or self._slots.attempts else 4))
+        pause_s = min(pause_s, (self._slots.next_ms() - self._now_ms()) / 1000)
         timer = asyncio.get_running_loop().call_later(pause_s, self._wake.set)
         await self._wake.wait()
         timer.cancel()
-        if not self._has_tasks:
+        if not has_tasks:
             self._lease.note_no_tasks()
 
-    async def wait_idle(self) -> float:
-        """Wait until no task runs or is due; return the elapsed time of the next retry."""
-        self._is_idle.clear()
-        self._wake.set()
-        await self._is_idle.wait()
-        with self._context.machine().state.pinned() as view:
-            later = Tasks(Overlay(view)).failing.range((self._context.stamp()[1] + 1,), (FAILED,))
-            return next((float(key[0]) for key, _ in later), math.inf)
+    def _start_due(self) -> bool:
+        """Start the due tasks that this node may run; return whether its lease needs a report."""
+        state, slots, lease = self._state, self._slots, self._lease
+        with state.errors("read"):
+            needs_report = self._open_or_pause()
+        self._workers.start(slots.fill())
+        if needs_report or not lease.is_held:
+            return needs_report
+        # The lease has to outlast the running tasks, also during a stop, and their rate limits.
+        keeps_rate = not self._is_finishing and slots.is_rate_limited()
+        return (slots.is_busy or keeps_rate) and lease.needs_renewal()
 
-    async def finish(self) -> None:
-        """Give running tasks a moment to end, so that a restart has to repeat few of them."""
-        if not self._is_finishing:  # a repeated call grants no more time
-            self._is_finishing, self._finish_s = True, time.monotonic() + _FINISH_S
-        self._is_idle.clear()
-        self._wake.set()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._finish_s - time.monotonic()):
-                await self._is_idle.wait()
-        if self._lease.is_held and (
-            self._quarantine.announced or self._lease.end_ms() > self._context.stamp()[1]
-        ):
-            # An orderly stop must not count as a death during the running tasks. The node keeps the
-            # lease while a task may still be running.
-            self._quarantine.announced.clear()
-            self._lease.gives_up = not self._attempts.keys
-            with suppress(DEngineError):
-                await self._commit(self._reports.request([]))
+    def _open_or_pause(self) -> bool:
+        """Tell the slots whether tasks may begin; return whether that needs a report."""
+        state, slots, lease = self._state, self._slots, self._lease
+        if self._is_finishing or not (state.has_tasks() and (state.runs_jobs or lease.is_held)):
+            slots.pause()
+            return False
+        if (until_ms := lease.end_ms()) <= self._now_ms():
+            slots.pause()
+            if claims := lease.claim():
+                slots.prepare_takeover(state.tasks, was_holder=lease.is_held)
+            return claims
+        if lease.is_held and (not state.runs_jobs or lease.is_handing_over(self._waiting)):
+            slots.pause()
+            lease.gives_up = not slots.is_busy
+            return lease.gives_up
+        self._workers.start(slots.open(state.tasks, until_ms))
+        return self._reports.has_other_deaths(state.tasks)
+
+    async def _report(self) -> None:
+        """Commit a report, and keep filling the free slots meanwhile."""
+        with self._reports.next() as report:
+            committing = asyncio.ensure_future(self._commit(report))
+            committing.add_done_callback(lambda _: self._wake.set())
+            try:
+                with suppress(DEngineError):  # the next round meets the error again
+                    await self._pause()
+                    while not committing.done():
+                        self._catch_up()
+                        self._workers.start(self._slots.fill())
+                        await self._pause()
+                await committing
+            finally:
+                committing.cancel()
 
     def _set_missing_aside(self) -> None:
         """Set aside the tasks whose functions this program lacks, until it defines more tasks.
 
         The node does not keep the task lease for them, so that another node can try them.
         """
-        attempts = self._attempts
-        for key in [*attempts.missing]:
-            self._waiting[key], reason = attempts.missing.pop(key)
-            attempts.keys.remove(key)
-            self._quarantine.announced.pop(key, None)
+        missing = self._workers.missing
+        while missing:
+            key, (self._waiting[key], reason) = missing.popitem()
             self._lease.note_missing_code()
             if self._waiting[key] not in self._warned:
                 self._warned.add(self._waiting[key])
                 logger.warning("a task waits for code that can run it: %s", reason)
         if self._waiting and self._defined != (defined := defined_tasks()):
-            self._defined, self._backlog.next_new = defined, 0
+            self._defined = defined
             self._waiting.clear()
+            self._state.backlog.reset()
 
     def _has_due(self) -> bool:
-        state: ApplicationState = self._context.machine().state
-        with state.pinned() as view, engine_errors(state.directory, "read"):
-            tasks, now_ms = Tasks(Overlay(view)), self._now_ms()
-            return bool(self._attempts.keys or tasks.due_in_quarantine(now_ms)) or any(
-                self._backlog.due(tasks, now_ms)
-            )
+        if self._slots.is_busy or self._has_due_in_backlog():
+            return True
+        with self._state.errors("read"):
+            return bool(self._state.tasks.due_in_quarantine(self._now_ms()))
+
+    def _has_due_in_backlog(self) -> bool:
+        return any(due_ms(key) <= self._now_ms() for key in self._state.backlog.fronts().values())
 
     def _now_ms(self) -> int:
-        state: ApplicationState = self._context.machine().state
-        return max(self._context.stamp()[1], state.progress.elapsed_ms)
+        return max(self._elapsed_ms(), self._state.progress.elapsed_ms)
 
-    def _start_due(self) -> bool:
-        """Start the due tasks that this node may run; return whether a report is needed.
+    def _taken(self) -> dict[Any, str | None] | None:
+        slots = self._slots
+        with slots.lock:
+            taken = dict.fromkeys(slots.outcomes) | {
+                k: a.lane[1] for k, a in slots.attempts.items()
+            }
+        return taken if taken or self._lease.is_held or not self._context.node else None
 
-        A report is the request that `run` commits to the log. It is needed to take, renew or
-        give up the task lease, and to record tasks before they begin, in case they kill the
-        process.
-        """
-        state: ApplicationState = self._context.machine().state
-        state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
-        # These are set each time, because a rebuild replaces the state.
-        self._attempts.metrics = state.metrics
-        self._has_tasks = state.has_tasks()
-        if self._is_finishing or not (self._has_tasks and (state.runs_jobs or self._lease.is_held)):
-            return False
-        now_ms = self._now_ms()
-        with state.pinned() as view, engine_errors(state.directory, "read"):
-            tasks = Tasks(Overlay(view))
-            # Signatures are only added, so an unchanged header means that none is new.
-            if (header := view.get(TASK_SIGNATURES)) != self._signatures:
-                self._signatures, self._attempts.signatures = header, tasks.signatures()
-            due = [
-                *islice(self._backlog.due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))
-            ]
-            retries, node, lease = tasks.due_in_quarantine(now_ms), self._context.node, self._lease
-            if lease.end_ms() <= now_ms:
-                if claims := lease.claim():
-                    self._quarantine.prepare_lease(tasks, due, lease.is_held)
-                return claims
-            renews = bool(self._attempts.keys) and lease.needs_renewal()
-            if node and (not state.runs_jobs or lease.is_handing_over(tasks, view, self._waiting)):
-                lease.gives_up = not self._attempts.keys
-                return lease.gives_up or renews
-            due, has_suspects = self._quarantine.without_suspects(tasks, due)
-            noted = tasks.deaths() if node else []
-            if tracing.is_on():
-                self._traces = {key: tasks.trace_of(one[0]) for key, one in due + retries}
-        for key, stored in due:
-            if (
-                node
-                and key not in self._quarantine.announced
-                and self._quarantine.needs_announcement(key)
-            ):
+    async def wait_idle(self) -> float:
+        """Wait until no task runs or may begin; return the elapsed time at which the next may."""
+        self._is_idle.clear()
+        self._wake.set()
+        await self._is_idle.wait()
+        return self._slots.next_ms()
+
+    def begin_finish(self) -> float:
+        """Begin no more tasks; return the seconds that are left of the running tasks' grace."""
+        if not self._is_finishing:  # a repeated call grants no more time
+            self._is_finishing, self._stop_s = True, time.monotonic()
+            self._slots.pause()
+            self._wake.set()
+        tasks = {one.task for one in self._slots.attempts.copy().values()}
+        graces = [one.shutdown_grace if one else None for one in tasks]
+        longest_s = max(
+            (_FINISH_S if one is None else one.total_seconds() for one in graces), default=0
+        )
+        return max(0, self._stop_s + longest_s - time.monotonic())
+
+    async def finish(self) -> None:
+        """Give the running tasks their grace, so that a restart has to repeat few of them."""
+        while self.begin_finish():  # noqa: ASYNC110 - other threads end the tasks
+            await asyncio.sleep(_FINISH_POLL_S)
+        with self._slots.lock:  # under the lock, an attempt that has ended has its outcome
+            self._reported_s = min(self._reported_s, time.monotonic() + _FINISH_S)
+        while self._slots.outcomes or self._reports.is_committing:
+            if time.monotonic() > self._reported_s:
                 break
-            self._attempts.add(key, stored, self._traces.get(key, {}))
-            # Tasks that may have killed the process run out of order, so they do not move this
-            # position.
-            if type(key) is int and not has_suspects:
-                self._backlog.next_new = key + 1
-        if retries and not has_suspects and "parked" not in map(state_of, self._attempts.keys):
-            self._quarantine.retries = retries
-            return True
-        if not node:
-            return False
-        self._quarantine.announce(due)
-        return renews or self._attempts.note(self._quarantine.announced) != noted
+            await asyncio.sleep(_FINISH_POLL_S)
+        with suppress(DEngineError):
+            with self._state.errors("read"):
+                report = self._reports.last(self._state.tasks, self._now_ms())
+            if report is not None:
+                await self._commit(report)

@@ -37,6 +37,8 @@ class NodeContext:
         that `stamp` gives to log entries, this wall-clock time goes back if the system's clock is
         set back.
         """
+        self.elapsed_ms = core.clock.elapsed_ms
+        """Returns the elapsed time. Unlike `stamp`, any thread may call it."""
         self.processes: Any = core.role.processes
         """The processes that share the node through `connect`."""
         self.members, self.reached_for_s = core.members, core.log_abilities.reached_for_s

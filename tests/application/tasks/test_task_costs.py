@@ -21,7 +21,7 @@ from dengine_sm.application import run_tasks
 from dengine_sm.application._model.tasks import FAILED, TASK_REPORT, Tasks, _uuid_of
 from dengine_sm.application._runtime import executor
 from dengine_sm.application._tasks.crash_loop import TaskNote
-from dengine_sm.application._tasks.workers import AT_ONCE
+from dengine_sm.application._tasks.turns import SHARED_SLOTS
 from dengine_sm.storage._overlay import Overlay
 
 clocks = {"wall": 0.0, "cpu": 0.0}
@@ -114,11 +114,11 @@ def test_the_note_has_room_for_all_running_tasks_beside_earlier_deaths(tmp_path)
     (path := tmp_path / "TASKS").write_bytes(encode(earlier))
     note = TaskNote(path)
     with memoryview(note._content):  # as during a write, when the content cannot grow
-        for number in range(AT_ONCE):
+        for number in range(SHARED_SLOTS):
             note.begin((FAILED, FAILED + number), 2**32 - 1)
     note.flush()
 
-    assert len(TaskNote(path).deaths) == len(earlier) + AT_ONCE
+    assert len(TaskNote(path).deaths) == len(earlier) + SHARED_SLOTS
     note.close()
 
 

@@ -57,6 +57,8 @@ class Inspection:
         last = self._excerpt.progress.last_applied
         position = {"last_applied": attrs.asdict(last), "commit_index": last.index}
         entries = self._application.len()
+        while not (backlog := self._application.state.backlog).is_counted:
+            backlog.read()
         machine = json.loads(json.dumps(self._application.describe_machine()))
         members = self._log.nodes() if self._log and "deploy_progress" in machine else ()
         machine = with_live_checks(machine, {one.name for one in members})

@@ -9,11 +9,22 @@ from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from functools import partial
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, ParamSpec, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    NoReturn,
+    ParamSpec,
+    Self,
+    TypeVar,
+    overload,
+)
 
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
+from dengine_sm._connect.declared_service import AsyncServing
 from dengine_sm._connect.opener import Opener
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application._hosted.connect.call import MachineCall
@@ -281,6 +292,23 @@ class AsyncConnection(_Base[M], AsyncBase):
     the task of a strict machine also fails as by `PermanentError`: a retry would repeat its work.
     A task that raises is retried as usual, unless its error is about that coroutine.
     """
+
+    def serve(self, *, share_loop: bool = False) -> AsyncServing[Self]:
+        """Make this process the service; see `Connection.serve`.
+
+        Use `async with connection.serve():`, or await it. Outside an event loop, it blocks.
+
+        Args:
+            share_loop: run async tasks on the caller's event loop, so that they can use its clients
+                and pools. A task that blocks then blocks everything on that loop. Pass it in every
+                worker, and stop serving before the loop ends. Of nested calls, the first decides.
+        """
+        if not isinstance(share_loop, bool):
+            raise TypeError(
+                f"serve: share_loop: expected True or False, observed {share_loop!r:.80}"
+            )
+        self._opener.refuse_self_call("serve")
+        return AsyncServing(self, self._opener, share_loop=share_loop)
 
     @watched_call
     async def open(self) -> None:

@@ -11,6 +11,7 @@ from typing import Any, cast
 import attrs
 
 from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.loop_guard import running_loop
 from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._connect.custom_connection import AsyncCustomConnection, CustomConnection
 from dengine_sm._connect.opener import Opener
@@ -81,18 +82,28 @@ class Sandbox:
         Raises:
             ValueError: the time is in the past, or has no time zone.
             TimeoutError: what was due at one time took longer than the connection's `timeout_s`.
+            RuntimeError: the caller's event loop is shared with the tasks; use `asyncio.to_thread`.
         """
         if (end_ms := _to_ms(time)) < self._clock.wall_ms():
             raise ValueError(f"expected a time at or after {self.now}, observed {time}")
         while True:
             dispatcher, node = self._opener.node_on(self._clock)
+            if (
+                (loop := running_loop())
+                and dispatcher.worker
+                and dispatcher.worker.shared_loop is loop
+            ):
+                raise RuntimeError(
+                    "this call would block the event loop that tasks need under share_loop=True; "
+                    "make it in a thread, as in: await asyncio.to_thread(clock.wait_for_tasks)"
+                )
             idle_ms = dispatcher.run(self._run_due(node))
             if not (left_ms := end_ms - self._clock.wall_ms()) and idle_ms:
                 return
             self._clock.advance(min(left_ms, idle_ms) / 1000)
 
     def wait_for_tasks(self) -> None:
-        """Return when each task has ended, or has failed and waits for its next attempt."""
+        """Return when each task has ended, or waits for a retry or for its rate limit."""
         self.advance_to(self.now)
 
     async def _run_due(self, node: Node) -> float:

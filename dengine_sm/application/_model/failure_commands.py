@@ -1,0 +1,113 @@
+"""`on_failure`: the commands that run when a task has failed for good."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from copy import copy
+from typing import Any, TypeVar, get_type_hints
+
+from dengine_sm.application._model import hidden_jobs
+from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.operations import Command, Operation, named
+from dengine_sm.application._model.scope import Scope
+from dengine_sm.application._model.tasks import Task, Tasks, function_of
+from dengine_sm.application._types.secret import secret_parameters
+
+C = TypeVar("C", bound=Command[Any, Any, Any])
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+def on_failure(task: Task[Any, Any], /) -> Callable[[C], C]:
+    """Run a command whenever a task becomes `failed`; write it above `@command`.
+
+    The command may take any of the task's parameters, with the same names and types, and
+    `error: str` for the text of the last error. Any other parameter raises `TypeError` when the
+    class is defined. A command can have several of these decorators, and a subclass that overrides
+    it keeps them, unless it declares others.
+
+    The commit that marks the task also sets a timer for the command, due at once. So the command
+    commits once for each failure, and a crash in it leaves a failed timer. The task is kept, and
+    can fail again after an operator's retry. A cancelled or quarantined task has not failed. During
+    a deploy, a failure that older code without this declaration records runs no command.
+    """
+    if not isinstance(task, Task):
+        raise TypeError(f"on_failure: expected a function marked with @task, observed {task!r:.80}")
+
+    def declare(call: C) -> C:
+        if not isinstance(call, Command):
+            raise TypeError(f"expected @command below @on_failure, observed {call!r:.80}")
+        # The command is copied, because it may belong to an earlier version of the class.
+        call = copy(call)
+        call._failed_tasks = (*call._failed_tasks, task)
+        hidden_jobs.expect(call)
+        return call
+
+    return declare
+
+
+def check_parameters(machine: MachineClass) -> None:
+    """Raise TypeError if an `on_failure` command has a parameter that its task cannot fill."""
+    for call in machine.operations.values():
+        for task in call._failed_tasks:
+            with named(f"{machine.__name__}.{call.name}: on_failure({task.name})"):
+                _check(call, task)
+
+
+def _check(call: Operation[Any, Any, Any], task: Task[Any, Any]) -> None:
+    hints = get_type_hints(task.function, None, dict(task._names))
+    offered = {name: hints[name] for name in task._signature.parameters}
+    if "error" in offered and "error" in call.arguments:
+        raise TypeError("error would be both the task's argument and its failure: rename the first")
+    offered["error"] = str
+    taken = get_type_hints(call.function, None, dict(call.names))
+    unmasked = secret_parameters(task.function, task._names)
+    unmasked -= secret_parameters(call.function, call.names)
+    for name in call.arguments:
+        if name not in offered:
+            raise TypeError(f"expected parameters among {', '.join(offered)}, observed {name}")
+        if taken[name] != offered[name]:
+            expected, observed = _shown(offered[name]), _shown(taken[name])
+            raise TypeError(f"{name}: expected the type {expected}, observed {observed}")
+        if name in unmasked:
+            raise TypeError(f"{name}: expected the mark Secret, as in the task")
+
+
+def _shown(hint: object) -> str:
+    return hint.__name__ if isinstance(hint, type) else str(hint)
+
+
+def schedule(scope: Scope, newest: MachineClass, failed: Sequence[list[Any]]) -> None:
+    """Set a timer, due now, for each `on_failure` command of the tasks with the rows `failed`."""
+    signatures = Tasks(scope.rows).signatures()
+    for call in newest.operations.values():
+        # The timer of a command that only a newer version has waits for that version's deploy.
+        in_force = scope.binding.cls.operations.get(call.name, call)
+        call = in_force if in_force._failed_tasks == call._failed_tasks else call
+        followed = {one.name for one in call._failed_tasks}
+        for stored in failed:
+            try:
+                if stored[2] in followed:
+                    _set_timer(scope, call, stored, signatures)
+            # An argument's constructor may raise anything, which must not block every later report.
+            # The overlay remembers an error of the storage, so that still fails the commit.
+            except Exception:
+                text = "the command %s cannot run for the failed task %s %s"
+                logger.exception(text, call.name, stored[2], stored[0])
+
+
+def _set_timer(
+    scope: Scope, call: Operation[Any, Any, Any], stored: list[Any], signatures: list[list[Any]]
+) -> None:
+    task, earlier = function_of(stored, signatures)
+    place = task.function.__module__, task.name
+    if all((one.function.__module__, one.name) != place for one in call._failed_tasks):
+        return
+    # The arguments stay encoded, so that they keep the fields that only other code has.
+    given = [
+        (stored[5], type_.shape()) if name == "error" else task._as_stored(name, stored, earlier)
+        for name, type_ in zip(call.arguments, call.types, strict=True)
+    ]
+    data = scope.timers.encoded_call(call, [one[0] for one in given], [one[1] for one in given])
+    scope.timers.add((0, scope.elapsed_ms, data))

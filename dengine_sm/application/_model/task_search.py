@@ -1,0 +1,31 @@
+"""Finds stored tasks by their ids, for one command that may cancel many of them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dengine_sm.application._containers.table import Table
+
+
+class TaskSearch:
+    """Scans the tables of tasks only as far as needed, and remembers the keys on the way."""
+
+    def __init__(self, *tables: Table[Any, list[Any]]) -> None:
+        self.keys: dict[str, Any] = {}
+        """The key of each task that the scan has passed or the command has added, by its id."""
+        self._unread: list[tuple[Table[Any, list[Any]], Any]] = [(one, None) for one in tables]
+        """Each unfinished table, with the key at which to resume. An iterator would not survive the
+        rollback of an inner command.
+        """
+
+    def key_of(self, id: str) -> Any:
+        """Return the key under which a task is or was stored; None if there was no such task."""
+        while id not in self.keys and self._unread:
+            table, start = self._unread[0]
+            for key, stored in table.range(start):
+                self.keys[stored[0]] = key
+                if stored[0] == id:
+                    self._unread[0] = table, key
+                    return key
+            del self._unread[0]
+        return self.keys.get(id)

@@ -1,0 +1,66 @@
+"""One attempt at a task, from the moment when it gets a slot to its outcome."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+import attrs
+
+from dengine_sm._base.unawaited import TaskCalls
+from dengine_sm.application._model.tasks import PendingTask, Task
+from dengine_sm.application._tasks.backlog import Lane
+
+
+class Stage(Enum):
+    """How far an attempt has come. Before it runs, it can still lose its slot."""
+
+    UNANNOUNCED = auto()
+    """It may kill the process, so it waits until a report has recorded it in the log."""
+    ANNOUNCED = auto()
+    QUEUED = auto()
+    """It was handed to a thread or an event loop."""
+    RUNNING = auto()
+
+
+class Outcome(NamedTuple):
+    """How an attempt has ended; see `TASK_REPORT`."""
+
+    error: str | None = None
+    verdict: int = 0
+    """`DEFERRED`, `FAILED`, or `PARKED` plus a code digest; 0 if the usual retry applies."""
+    pause_ms: int = 0
+    """The pause before the next attempt; 0 for the default back-off."""
+
+
+@attrs.define(eq=False)
+class Attempt:
+    """A task that has a slot."""
+
+    key: Any
+    lane: Lane
+    task: Task[Any, Any] | None
+    """The function under whose limits the attempt got its slot; None if it is not imported yet."""
+    stage: Stage
+    is_recorded: bool
+    """Whether the reports of a cluster name the attempt as running."""
+    began_s: float = math.inf
+    timeout_s: float = math.inf
+    pending: PendingTask | None = None
+    """What `current_task` returns, once the task's row is read."""
+    signatures: Sequence[list[Any]] = ()
+    """The stored signatures of tasks, which are read after the row so that they cover it."""
+    calls: TaskCalls | None = None
+    """Watches the calls that the task makes, once its function is called."""
+    waits_for_loop: bool = False
+    """Whether the task's coroutine has yet to begin; another task may block the event loop."""
+    cancel: Callable[[], object] = lambda: None
+    """Cancels the task's coroutine, from any thread."""
+
+    @property
+    def code(self) -> int:
+        """The digest of the function's code, as `code_in` returns it."""
+        found = Task._known.get(self.lane[1], {}).get(self.lane[0])
+        return found._code if found else 0

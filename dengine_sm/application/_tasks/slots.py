@@ -1,0 +1,225 @@
+"""Gives free slots to waiting tasks, and keeps their outcomes until these are committed."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from itertools import count
+from typing import Any
+
+from dengine_sm.application._model.task_options import RateLimit
+from dengine_sm.application._model.tasks import Task, Tasks, state_of
+from dengine_sm.application._tasks.attempt import Attempt, Outcome, Stage
+from dengine_sm.application._tasks.backlog import Backlog, Lane, due_ms
+from dengine_sm.application._tasks.crash_loop import TaskNote
+from dengine_sm.application._tasks.quarantine import Quarantine
+from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
+
+_MOST_UNREPORTED = 256
+"""No task begins while so many outcomes are not committed, because a crash repeats their tasks."""
+
+
+class Slots:
+    """The attempts of one node; any thread may use it.
+
+    The thread that ends an attempt fills the free slot itself, because a detour over the node's
+    event loop would take longer than a short task.
+
+    Args:
+        backlog: the waiting tasks.
+        note: counts the deaths of processes during each task.
+        now_ms: returns the elapsed time.
+    """
+
+    def __init__(self, backlog: Backlog, note: TaskNote, now_ms: Callable[[], int]) -> None:
+        self.backlog, self.note, self._now_ms = backlog, note, now_ms
+        self.lock = threading.Lock()
+        """Guards this object, its note and its quarantine."""
+        self._quarantine = Quarantine(note)
+        self.attempts: dict[Any, Attempt] = {}
+        """The attempts that have slots, by task key."""
+        self.outcomes: dict[Any, Outcome] = {}
+        """The outcomes that are not committed yet, by task key."""
+        self.moved: dict[tuple[str, str], Task[Any, Any]] = {}
+        """The functions that attempts have found, by the module and name that their rows have."""
+        self.runs_async = True
+        """Whether there is an event loop for async tasks."""
+        self._open_until_ms = 0.0
+        self._filled_ms = 0
+        self._running: dict[Lane, int] = {}
+        self._last_turns: dict[Lane, int] = {}
+        self._turns = count(1)
+        self._allowed_ms: dict[RateLimit, float] = {}
+        """When each rate limit allows its next start."""
+        self._starting: set[RateLimit] = set()
+        """The rate limits under which an attempt has a slot, and has not begun. No other gets one
+        meanwhile, or they would all begin at once after the event loop was blocked.
+        """
+
+    # For the runner
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a task has a slot, or an outcome is not committed."""
+        with self.lock:
+            return bool(self.attempts or self.outcomes)
+
+    def is_idle(self) -> bool:
+        """Tell whether no task runs, has an uncommitted outcome, or may begin now."""
+        with self.lock:
+            if self.attempts or self.outcomes:
+                return False
+            now_ms = self._now_ms()
+            return now_ms >= self._open_until_ms or choose(self._demands()[1], now_ms) is None
+
+    def is_rate_limited(self) -> bool:
+        """Tell whether a rate limit forbids a start now, which no other node would know."""
+        with self.lock:
+            return max(self._allowed_ms.values(), default=0) > self._now_ms()
+
+    def next_ms(self) -> float:
+        """Return when the next task becomes ready that was not ready at the last `fill`."""
+        with self.lock:
+            later = [one.ready_ms for one in self._demands()[1] if one.ready_ms > self._filled_ms]
+        return min(later, default=math.inf)
+
+    def open(self, tasks: Tasks, until_ms: float) -> list[Attempt]:
+        """Let tasks begin until an elapsed time; return the announced attempts, to be started."""
+        with self.lock:
+            taken = [*self.attempts, *self.outcomes]
+            self.outcomes |= self._quarantine.review(tasks, taken)
+            self._quarantine.plan_retry(tasks, taken, self._now_ms())
+            self._open_until_ms = until_ms
+            announced = [one for one in self.attempts.values() if one.stage is Stage.ANNOUNCED]
+            for one in announced:
+                one.stage = Stage.QUEUED
+            return announced
+
+    def pause(self) -> None:
+        """Let no task begin until the next `open`, not even one that has a slot already."""
+        with self.lock:
+            self._open_until_ms = 0
+            for one in [one for one in self.attempts.values() if one.stage is not Stage.RUNNING]:
+                self._free(one)
+                self.backlog.put_back(one.lane, one.key)
+
+    def prepare_takeover(self, tasks: Tasks, *, was_holder: bool) -> None:
+        """Choose the first tasks now, so that the report which takes the lease announces them."""
+        with self.lock:
+            taken, now_ms = [*self.attempts, *self.outcomes], self._now_ms()
+            # Otherwise the stored counts of deaths include this process's own attempts.
+            if not (was_holder or taken):
+                self.note.load(tasks.deaths())
+            self._quarantine.note_takeover(tasks, now_ms)
+            self.outcomes |= self._quarantine.review(tasks, taken)
+            for one in self._fill(now_ms):
+                one.stage, one.is_recorded = Stage.UNANNOUNCED, True
+
+    def close(self) -> list[Attempt]:
+        """Begin nothing more, and ignore the ends of the running attempts, which it returns."""
+        with self.lock:
+            abandoned, self.attempts, self._open_until_ms = [*self.attempts.values()], {}, 0
+            self.note.close()
+        return abandoned
+
+    # For the threads and coroutines that run tasks
+
+    def fill(self) -> list[Attempt]:
+        """Give the free slots to waiting tasks; return the attempts, to be started."""
+        with self.lock:
+            self._filled_ms = now_ms = self._now_ms()
+            return self._fill(now_ms) if now_ms < self._open_until_ms else []
+
+    def _fill(self, now_ms: int) -> list[Attempt]:
+        queued, quarantine = [], self._quarantine
+        while (
+            len(self.outcomes) < _MOST_UNREPORTED and len(self.attempts) < quarantine.most_running
+        ):
+            fronts, demands = self._demands()
+            if (at := choose(demands, now_ms)) is None:
+                break
+            lane, key, task = fronts[at]
+            self.backlog.take(lane, key)
+            is_risky = quarantine.take(lane, key)
+            if key in self.attempts or key in self.outcomes:  # the backlog has read it again
+                continue
+            stage = Stage.UNANNOUNCED if is_risky else Stage.QUEUED
+            self.attempts[key] = attempt = Attempt(key, lane, task, stage, is_risky)
+            self._running[lane] = self._running.get(lane, 0) + 1
+            self._last_turns[lane] = next(self._turns)
+            if task and task.rate_limit:
+                self._starting.add(task.rate_limit)
+            if not is_risky:
+                queued.append(attempt)
+        return queued
+
+    def _demands(self) -> tuple[list[tuple[Lane, Any, Task[Any, Any] | None]], list[Demand]]:
+        """Return each lane with its next key and its function, and the demand of each lane."""
+        quarantine, fronts, demands = self._quarantine, [], []
+        waiting = {} if quarantine.has_suspects else self.backlog.fronts()
+        for lane, key in (dict.fromkeys(self._running) | waiting | quarantine.front).items():
+            module, name, is_retry = lane
+            task = Task._known.get(name, {}).get(module) or self.moved.get((module, name))
+            running, turn = self._running.get(lane, 0), self._last_turns.get(lane, 0)
+            ready_ms = math.inf if key is None else 0 if lane in quarantine.front else due_ms(key)
+            if task is None:
+                # The function's limits are unknown until its first attempt has imported it.
+                ready_ms = math.inf if running else ready_ms
+            elif task.rate_limit in self._starting or (task._is_async and not self.runs_async):
+                ready_ms = math.inf
+            elif task.rate_limit in self._allowed_ms:
+                ready_ms = max(ready_ms, math.ceil(self._allowed_ms[task.rate_limit]))
+            fronts.append((lane, key, task))
+            concurrency = task.concurrency if task else None
+            demands.append(Demand(task or lane, is_retry, ready_ms, running, turn, concurrency))
+        return fronts, demands
+
+    def has(self, attempt: Attempt) -> bool:
+        """Tell whether an attempt still has its slot."""
+        return self.attempts.get(attempt.key) is attempt
+
+    def begin(self, attempt: Attempt) -> bool:
+        """Note that an attempt begins; return False if it must not."""
+        with self.lock:
+            if not self.has(attempt) or (now_ms := self._now_ms()) >= self._open_until_ms:
+                return False
+            attempt.stage, attempt.began_s = Stage.RUNNING, time.monotonic()
+            attempt.waits_for_loop = False
+            if attempt.task and (limit := attempt.task.rate_limit):
+                self._starting.remove(limit)
+                allowed_ms = self._allowed_ms.get(limit, now_ms)
+                self._allowed_ms[limit] = next_start_ms(limit, allowed_ms, now_ms)
+            # A parked task needs no note, because its committed back-off allows for a crash.
+            if state_of(attempt.key) != "parked":
+                self.note.begin(attempt.key, attempt.code)
+        self.note.flush()
+        return True
+
+    def put_back(self, attempt: Attempt) -> None:
+        """Take the slot from an attempt whose function was not called, and let its task wait."""
+        with self.lock:
+            if self.has(attempt):
+                self._free(attempt)
+                self.note.undo_begin(attempt.key)
+                self.backlog.put_back(attempt.lane, attempt.key)
+        self.note.flush()
+
+    def end(self, attempt: Attempt, outcome: Outcome | None) -> bool:
+        """Free an attempt's slot, and keep its outcome; return False if it has ended before."""
+        with self.lock:
+            if not self.has(attempt):
+                return False
+            self._free(attempt)
+            self.note.forget(attempt.key)
+            if outcome is not None:
+                self.outcomes[attempt.key] = outcome
+            return True
+
+    def _free(self, attempt: Attempt) -> None:
+        del self.attempts[attempt.key]
+        if left := self._running.pop(attempt.lane) - 1:
+            self._running[attempt.lane] = left
+        if attempt.stage is not Stage.RUNNING and attempt.task and attempt.task.rate_limit:
+            self._starting.remove(attempt.task.rate_limit)

@@ -1,0 +1,42 @@
+"""Describes the tasks for a node's status, at a cost that suits a health check."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from dengine_sm.application._model.tasks import Tasks, state_of
+from dengine_sm.application._runtime.state import ApplicationState
+
+_MOST_STEPS = 40
+"""How many steps one request counts on, if the node has not counted all tasks since its start."""
+
+
+def describe_tasks(state: ApplicationState, tasks: Tasks) -> dict[str, Any]:
+    """Return the counts of the tasks by state and by function; nothing if there is no task."""
+    described = tasks.describe()
+    described |= state.waiting_counts["tasks"].describe(
+        {**state.waiting_tasks}, lambda key: key in tasks.table_of(key), described.get("pending", 0)
+    )
+    if not described:
+        return {}
+    for _ in range(_MOST_STEPS):
+        if state.backlog.is_counted:
+            return described | {"functions": _by_function(state, tasks)}
+        state.backlog.read()
+    total = described["states"]["pending"] + described["states"]["failing"]
+    return described | {"uncounted": total - state.backlog.counts().total()}
+
+
+def _by_function(state: ApplicationState, tasks: Tasks) -> dict[str, dict[str, int | None]]:
+    """Return the running and waiting tasks by name; `running` is None if another node runs them."""
+    waiting, taken = state.backlog.counts(), state.taken_tasks()
+    is_elsewhere = taken is None and tasks.runner()[1] > state.progress.elapsed_ms
+    running = Counter(filter(None, (taken or {}).values()))
+    for key in taken or ():
+        if state_of(key) != "parked" and (stored := tasks.table_of(key).get(key)):
+            waiting[stored[2]] -= 1
+    return {
+        name: {"running": None if is_elsewhere else running[name], "waiting": max(0, waiting[name])}
+        for name in sorted({*waiting, *running})
+    }

@@ -1,0 +1,77 @@
+"""The event loop on which async tasks run."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context
+from typing import Any
+
+from dengine_sm._base.loop_guard import running_loop
+from dengine_sm._base.loop_thread import SHARED_LOOP, loop_for_user
+
+_CLEANUP_S, _POLL_S = 2.0, 0.005
+
+
+class TaskLoop:
+    """Starts and cancels the coroutines of tasks from any thread; it is made on the node's loop.
+
+    Under `connect`, the tasks get a loop of their own, so that they cannot block the node, or the
+    loop that has called `serve(share_loop=True)`. Otherwise they use the node's loop.
+    """
+
+    def __init__(self) -> None:
+        self._shared = SHARED_LOOP.get()
+        self.loop = self._shared or asyncio.get_running_loop()
+        self.is_own = False
+        """Whether the loop runs nothing but tasks."""
+        self._running: set[asyncio.Task[None]] = set()
+        """The asyncio tasks that have not ended; their loop has only weak references to them."""
+
+    def open(self) -> None:
+        """Start the tasks' own loop if they need one; call this on the node's loop."""
+        if self._shared is None:
+            with suppress(RuntimeError):  # Python 3.12 starts no thread at exit.
+                self.loop = loop_for_user()
+                self.is_own = self.loop is not asyncio.get_running_loop()
+
+    def has_ended(self) -> bool:
+        """Tell whether the program has closed the loop that it shares."""
+        return self._shared is not None and self._shared.is_closed()
+
+    def start(self, work: Callable[[], Coroutine[Any, Any, None]], context: Context) -> None:
+        """Run a coroutine function in a context; raise RuntimeError if the loop is closed."""
+        loop = self.loop
+
+        def create() -> None:
+            self._running.add(task := loop.create_task(work()))
+            task.add_done_callback(self._running.discard)
+
+        soon = loop.call_soon if running_loop() is loop else loop.call_soon_threadsafe
+        soon(create, context=context)
+
+    def canceller(self) -> Callable[[], None]:
+        """Return a function with which any thread can cancel the calling coroutine."""
+        task = asyncio.current_task()
+        assert task is not None
+
+        def cancel() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                self.loop.call_soon_threadsafe(task.cancel)
+
+        return cancel
+
+    def is_cancelled(self) -> bool:
+        """Tell whether the calling coroutine was cancelled on a shared loop, as at its end."""
+        task = asyncio.current_task()
+        return self._shared is not None and task is not None and task.cancelling() > 0
+
+    async def wait_for_cleanup(self) -> None:
+        """Let cancelled tasks end on a shared loop, before the program closes their clients."""
+        end_s = time.monotonic() + _CLEANUP_S
+        while self._shared is not None and self._shared.is_running() and self._running:
+            if time.monotonic() > end_s:
+                return
+            await asyncio.sleep(_POLL_S)

@@ -1,0 +1,167 @@
+"""Decides what the end of an attempt means for its task, and tells the log and the metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import traceback
+from contextlib import suppress
+from functools import partial
+
+from dengine_sm._base.unawaited import Call, TaskCalls
+from dengine_sm.application._model.task_options import RetryAfter
+from dengine_sm.application._model.task_retry_delay import backoff_ms
+from dengine_sm.application._model.tasks import DEFERRED, FAILED, PendingTask, PermanentError
+from dengine_sm.application._model.timers import MILLISECOND
+from dengine_sm.application._runtime import call_metrics
+from dengine_sm.application._runtime.failure_log import FailureLog
+from dengine_sm.application._tasks.attempt import Attempt, Outcome
+from dengine_sm.application._types.copies import NewerDataError
+from dengine_sm.application.failures import DeployPending
+
+_SUCCESS = Outcome()
+_ERROR_CHARACTERS = 500
+_DROPPED = "it did not await %s, so that call never ran; await it, in a task that is async def"
+_OF_ANOTHER_LOOP = (
+    "different event loop",
+    "different loop",
+    "Event loop is closed",
+    "event loop other than the current one",
+    "should be used inside a task",
+)
+"""What asyncio and aiohttp say of an object of another event loop. They have no class for it."""
+_SHARE_THE_LOOP = (
+    ". It seems to use an object of another event loop, such as an HTTP client or a pool, and may "
+    "have sent its request all the same. Call serve(share_loop=True) on an async connection, or "
+    "create the object in the task"
+)
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+class LoopBlockedError(Exception):
+    """The event loop of an async task is blocked or has ended, which is no failure of the task."""
+
+
+class CopiedError(Exception):
+    """Has the text and the traceback of a task's exception, but none of the task's objects.
+
+    The exception itself keeps the task's variables alive, and with them the unawaited calls.
+    """
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__(_text(error))
+        self.add_note("".join(traceback.format_exception(error)).rstrip())
+
+
+def outcome_of(attempt: Attempt, error: BaseException | None) -> Outcome:
+    """Return the outcome of an attempt that has returned, or has ended with an error."""
+    if error is None:
+        return _SUCCESS
+    if isinstance(error, RetryAfter):
+        return Outcome(_text(error), DEFERRED, max(1, -(-error.delay // MILLISECOND)))
+    if isinstance(error, DeployPending | NewerDataError | LoopBlockedError):
+        return Outcome(_text(error), DEFERRED)
+    is_final, task, pending = isinstance(error, PermanentError), attempt.task, attempt.pending
+    if not (task and pending and attempt.calls):  # the function or its arguments did not load
+        return Outcome(_text(error), FAILED * is_final)
+    is_final |= task.attempts is not None and pending.failures + 1 >= task.attempts
+    return Outcome(_text(error), FAILED * is_final, backoff_ms(pending.failures, *task._delays))
+
+
+class Verdicts:
+    """Judges the calls that tasks never await, and logs and counts the ends of attempts.
+
+    It is made on the node's event loop, and any thread may use it.
+    """
+
+    def __init__(self, *, is_strict: bool) -> None:
+        self._is_strict, self._loop = is_strict, asyncio.get_running_loop()
+        self._failures = FailureLog()
+        self.metrics = call_metrics.CallMetrics()
+
+    def watch_calls(self, task: PendingTask) -> TaskCalls:
+        """Return what notices the calls that an attempt never awaits."""
+        return TaskCalls(partial(self._report_late_drop, task))
+
+    def must_settle(self, calls: TaskCalls, error: BaseException | None) -> bool:
+        """Tell whether an attempt's outcome depends on calls that have not been awaited yet."""
+        return self._is_strict and bool(calls.waiting) and _may_have_forgotten(error)
+
+    def judge_drops(self, attempt: Attempt, error: BaseException | None) -> BaseException | None:
+        """Log the calls that an attempt made and never awaited; return the attempt's final error.
+
+        In strict mode, a command that the task forgot to await is not logged. The result is then a
+        `PermanentError`, so that the task is not retried.
+        """
+        if attempt.calls is None or attempt.pending is None:
+            return error
+        for call in dict.fromkeys(attempt.calls.end()):
+            if self._is_strict and call.is_command and _may_have_forgotten(error):
+                cause, error = error, PermanentError(_DROPPED % call.text)
+                error.__cause__ = cause
+            else:
+                self._log_drop(attempt.pending, call)
+        return error
+
+    def _report_late_drop(self, task: PendingTask, call: Call) -> None:
+        """Have the event loop log a call that is found unawaited after its task's attempt ended.
+
+        The garbage collector calls this, and may have interrupted the logging code itself.
+        """
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._log_drop, task, call)
+
+    def _log_drop(self, task: PendingTask, call: Call) -> None:
+        text = f"the task %s %s has dropped a call: {_DROPPED}"
+        self._failures.add(
+            RuntimeWarning(f"{call.text} was never awaited"), text, task.name, task.id, call.text
+        )
+
+    def record(
+        self, attempt: Attempt, outcome: Outcome, error: BaseException | None, has_own_loop: bool
+    ) -> None:
+        """Count and log the end of an attempt.
+
+        `has_own_loop` says whether async tasks run on another event loop than the program.
+        """
+        one = attempt.pending or PendingTask("", attempt.lane[1], 0, "")
+        if outcome.verdict == DEFERRED:
+            reason = "its turn" if isinstance(error, LoopBlockedError | RetryAfter) else "a deploy"
+            logger.info("the task %s %s waits for %s: %s", one.name, one.id, reason, error)
+            return
+        label = call_metrics.OK if error is None else call_metrics.FAILED
+        self.metrics.add("task", one.name, label, time.monotonic() - attempt.began_s)
+        if error is not None:
+            for_good = " for good" * (outcome.verdict == FAILED)
+            text = f"the task %s %s has failed{for_good}, attempt %d: %r"
+            text += _SHARE_THE_LOOP * (has_own_loop and _is_of_another_loop(error))
+            self._failures.add(error, text, one.name, one.id, one.failures + 1, outcome.error)
+
+
+def _is_of_another_loop(error: BaseException) -> bool:
+    """Tell whether an error, or one that led to it, complains of another event loop."""
+    texts = traceback.format_exception(error, limit=0)
+    return any(words in text for text in texts for words in _OF_ANOTHER_LOOP)
+
+
+def _may_have_forgotten(error: BaseException | None) -> bool:
+    """Tell whether the way an attempt ended suggests that the task forgot an `await`.
+
+    It does if the attempt returned, or if it failed by using a coroutine as a call's result. An
+    error shows that misuse only in its text, which names the type of the value. After any other
+    error, even a correct task leaves behind the calls that it has not yet awaited.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_may_have_forgotten, error.exceptions))
+    return isinstance(error, CopiedError | None) or "coroutine" in _text(error).lower()
+
+
+def _text(error: BaseException) -> str:
+    if isinstance(error, CopiedError):
+        return str(error)
+    text = type(error).__name__
+    with suppress(Exception):
+        text += f": {error}"
+    return text[:_ERROR_CHARACTERS].encode(errors="replace").decode()
