@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm.application._model.tasks import FAILED, Tasks
+from dengine_sm.application._tasks.brief_lock import BriefLock
 
 Lane: TypeAlias = tuple[str, str, bool]
 """The tasks that wait in one line: a function's module and name, and whether they are retries."""
@@ -82,7 +83,7 @@ class Backlog:
         self._lines: dict[Lane, _Line] = {}
         self._uncounted: dict[bool, tuple[Any, Any]] | None = None
         """The keys `[start, stop)` that the cursor has yet to read, by whether they are retries."""
-        self._lock = threading.Lock()
+        self._lock = BriefLock()
         """Guards `_lines`. It is never held during a call of the engine."""
         self._rows_lock = threading.Lock()
         """Keeps a write from coming between a read of rows and their entry into `_lines`."""

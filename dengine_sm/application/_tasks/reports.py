@@ -18,7 +18,6 @@ class Reports:
 
     def __init__(self, node: str, slots: Slots, lease: TaskLease) -> None:
         self._node, self._slots, self._lease = node, slots, lease
-        self.is_committing = False
 
     def has_news(self) -> bool:
         """Tell whether an attempt has ended, or waits for its announcement."""
@@ -50,11 +49,11 @@ class Reports:
             announced = self._unannounced()
         # Parking a task again commits its next back-off, before its retry may kill the process.
         retries = [(one.key, "", one.key[0]) for one in announced if state_of(one.key) == "parked"]
-        self.is_committing = True
+        slots.is_reporting = True
         try:
             yield self._encoded([*outcomes, *retries])
         finally:
-            self.is_committing = False
+            slots.is_reporting = False
             has_given_up, lease.gives_up = lease.gives_up, False
         lease.note_report(has_given_up=has_given_up)
         with slots.lock:

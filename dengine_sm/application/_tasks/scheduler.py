@@ -96,12 +96,16 @@ class TaskRunner:
         self._wake.clear()
         self._workers.end_overdue()
         self._state = state = self._context.machine().state
-        state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
+        state.on_tasks, state.waiting_tasks = self._on_tasks, self._waiting
         state.taken_tasks = self._taken
         self._workers.follow(state)
         self._set_missing_aside()
         if self._must_read():
             state.backlog.read()
+
+    def _on_tasks(self) -> None:
+        if not self._slots.is_reporting:
+            self._wake.set()
 
     def _must_read(self) -> bool:
         state = self._state
@@ -133,7 +137,7 @@ class TaskRunner:
         state, slots, lease = self._state, self._slots, self._lease
         with state.errors("read"):
             needs_report = self._open_or_pause()
-        self._workers.start(slots.fill())
+        self._workers.fill()
         if needs_report or not lease.is_held:
             return needs_report
         # The lease has to outlast the running tasks, also during a stop, and their rate limits.
@@ -168,7 +172,7 @@ class TaskRunner:
                     await self._pause()
                     while not committing.done():
                         self._catch_up()
-                        self._workers.start(self._slots.fill())
+                        self._workers.fill()
                         await self._pause()
                 await committing
             finally:
@@ -237,7 +241,7 @@ class TaskRunner:
             await asyncio.sleep(_FINISH_POLL_S)
         with self._slots.lock:  # under the lock, an attempt that has ended has its outcome
             self._reported_s = min(self._reported_s, time.monotonic() + _FINISH_S)
-        while self._slots.outcomes or self._reports.is_committing:
+        while self._slots.outcomes or self._slots.is_reporting:
             if time.monotonic() > self._reported_s:
                 break
             await asyncio.sleep(_FINISH_POLL_S)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable
 from itertools import count
@@ -13,6 +12,7 @@ from dengine_sm.application._model.task_options import RateLimit
 from dengine_sm.application._model.tasks import Task, Tasks, state_of
 from dengine_sm.application._tasks.attempt import Attempt, Outcome, Stage
 from dengine_sm.application._tasks.backlog import Backlog, Lane, due_ms
+from dengine_sm.application._tasks.brief_lock import BriefLock
 from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.quarantine import Quarantine
 from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
@@ -35,13 +35,15 @@ class Slots:
 
     def __init__(self, backlog: Backlog, note: TaskNote, now_ms: Callable[[], int]) -> None:
         self.backlog, self.note, self._now_ms = backlog, note, now_ms
-        self.lock = threading.Lock()
+        self.lock = BriefLock()
         """Guards this object, its note and its quarantine."""
         self._quarantine = Quarantine(note)
         self.attempts: dict[Any, Attempt] = {}
         """The attempts that have slots, by task key."""
         self.outcomes: dict[Any, Outcome] = {}
         """The outcomes that are not committed yet, by task key."""
+        self.is_reporting = False
+        """Whether a report is being committed. The runner looks at everything again after that."""
         self.moved: dict[tuple[str, str], Task[Any, Any]] = {}
         """The functions that attempts have found, by the module and name that their rows have."""
         self.runs_async = True
@@ -80,7 +82,7 @@ class Slots:
             return max(self._allowed_ms.values(), default=0) > self._now_ms()
 
     def next_ms(self) -> float:
-        """Return when the next task becomes ready that was not ready at the last `fill`."""
+        """Return when a task becomes ready that was not ready when `next` last found none."""
         with self.lock:
             later = [one.ready_ms for one in self._demands()[1] if one.ready_ms > self._filled_ms]
         return min(later, default=math.inf)
@@ -114,7 +116,7 @@ class Slots:
                 self.note.load(tasks.deaths())
             self._quarantine.note_takeover(tasks, now_ms)
             self.outcomes |= self._quarantine.review(tasks, taken)
-            for one in self._fill(now_ms):
+            while one := self._give_slot(now_ms):
                 one.stage, one.is_recorded = Stage.UNANNOUNCED, True
 
     def close(self) -> list[Attempt]:
@@ -126,34 +128,36 @@ class Slots:
 
     # For the threads and coroutines that run tasks
 
-    def fill(self) -> list[Attempt]:
-        """Give the free slots to waiting tasks; return the attempts, to be started."""
+    def next(self) -> Attempt | None:
+        """Give a free slot to a waiting task; return its attempt, which the caller has to start."""
         with self.lock:
-            self._filled_ms = now_ms = self._now_ms()
-            return self._fill(now_ms) if now_ms < self._open_until_ms else []
+            now_ms = self._now_ms()
+            while now_ms < self._open_until_ms and (attempt := self._give_slot(now_ms)):
+                if attempt.stage is Stage.QUEUED:
+                    return attempt
+            self._filled_ms = now_ms
+            return None
 
-    def _fill(self, now_ms: int) -> list[Attempt]:
-        queued, quarantine = [], self._quarantine
-        while (
-            len(self.outcomes) < _MOST_UNREPORTED and len(self.attempts) < quarantine.most_running
-        ):
+    def _give_slot(self, now_ms: int) -> Attempt | None:
+        quarantine = self._quarantine
+        if len(self.outcomes) >= _MOST_UNREPORTED or len(self.attempts) >= quarantine.most_running:
+            return None
+        while True:
             fronts, demands = self._demands()
-            if (at := choose(demands, now_ms)) is None:
-                break
+            if not demands or (at := choose(demands, now_ms)) is None:
+                return None
             lane, key, task = fronts[at]
             self.backlog.take(lane, key)
             is_risky = quarantine.take(lane, key)
-            if key in self.attempts or key in self.outcomes:  # the backlog has read it again
-                continue
-            stage = Stage.UNANNOUNCED if is_risky else Stage.QUEUED
-            self.attempts[key] = attempt = Attempt(key, lane, task, stage, is_risky)
-            self._running[lane] = self._running.get(lane, 0) + 1
-            self._last_turns[lane] = next(self._turns)
-            if task and task.rate_limit:
-                self._starting.add(task.rate_limit)
-            if not is_risky:
-                queued.append(attempt)
-        return queued
+            if key not in self.attempts and key not in self.outcomes:  # else it was read again
+                break
+        stage = Stage.UNANNOUNCED if is_risky else Stage.QUEUED
+        self.attempts[key] = attempt = Attempt(key, lane, task, stage, is_risky)
+        self._running[lane] = self._running.get(lane, 0) + 1
+        self._last_turns[lane] = next(self._turns)
+        if task and task.rate_limit:
+            self._starting.add(task.rate_limit)
+        return attempt
 
     def _demands(self) -> tuple[list[tuple[Lane, Any, Task[Any, Any] | None]], list[Demand]]:
         """Return each lane with its next key and its function, and the demand of each lane."""

@@ -81,7 +81,12 @@ class Workers:
             with self._slots.lock:
                 self._slots.note.open()
             self._task_loop.open()
-            self._start(attempts)
+        for one in attempts:
+            self._start(one)
+
+    def fill(self) -> None:
+        """Start attempts in all free slots."""
+        self.start([*iter(self._slots.next, None)])
 
     def end_overdue(self) -> None:
         """Fail the attempts that are over their timeouts, and abandon their threads."""
@@ -111,18 +116,17 @@ class Workers:
         self._queued.put(None)
         await self._task_loop.wait_for_cleanup()
 
-    def _start(self, attempts: list[Attempt]) -> None:
-        for one in attempts:
-            try:
-                if one.task and one.task._is_async:
-                    one.waits_for_loop, one.timeout_s = True, one.task.timeout.total_seconds()
-                    one.began_s = time.monotonic()
-                    self._task_loop.start(partial(self._attempt_async, one), Context())
-                else:
-                    self._reserve_thread()
-                    self._queued.put(one)
-            except RuntimeError:  # the loop is closed, or no thread can start, as at exit
-                self._slots.put_back(one)
+    def _start(self, attempt: Attempt) -> None:
+        try:
+            if (task := attempt.task) and task._is_async:
+                attempt.waits_for_loop, attempt.timeout_s = True, task.timeout.total_seconds()
+                attempt.began_s = time.monotonic()
+                self._task_loop.start(partial(self._attempt_async, attempt), Context())
+            else:
+                self._reserve_thread()
+                self._queued.put(attempt)
+        except RuntimeError:  # the loop is closed, or no thread can start, as at exit
+            self._slots.put_back(attempt)
 
     # `def` tasks
 
@@ -144,15 +148,12 @@ class Workers:
         self._queued.put(None)  # pass the signal to end on to the next thread
 
     def _next_attempt(self) -> Attempt | None:
-        """Fill the free slots, and return this thread's next attempt; wait for one if necessary."""
-        attempts = self._slots.fill()
-        for own in attempts:
-            if not (own.task and own.task._is_async):
-                attempts.remove(own)
-                self._start(attempts)
-                return own
+        """Fill the free slot, and return this thread's next attempt; wait for one if necessary."""
+        if attempt := self._slots.next():
+            if not (attempt.task and attempt.task._is_async):
+                return attempt
+            self._start(attempt)
         self._idle.append(None)
-        self._start(attempts)
         # The note's file still names this thread's last task, and no next one rewrites it now.
         self._slots.note.flush()
         return self._queued.get()
@@ -240,8 +241,8 @@ class Workers:
         self._end(attempt, error)
         if isinstance(error, KeyboardInterrupt):
             raise error
-        if attempts := self._slots.fill():
-            self._start(attempts)
+        if following := self._slots.next():
+            self._start(following)
         else:
             self._slots.note.flush()
 
@@ -259,7 +260,8 @@ class Workers:
             slots.put_back(attempt)
             return None
         if attempt.task and attempt.task.rate_limit:  # only now is the next start known
-            self._start(slots.fill())
+            if following := slots.next():
+                self._start(following)
             self._tell()
         try:
             # The row is read at the last moment, so that a cancelled task does not begin.
@@ -325,7 +327,8 @@ class Workers:
             # this task's.
             self._slots.note.flush()
         self._verdicts.record(attempt, outcome, error, self._task_loop.is_own)
-        self._tell()
+        if not self._slots.is_reporting:
+            self._tell()
         return True
 
     def _tell(self) -> None:
