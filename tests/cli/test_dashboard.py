@@ -188,6 +188,7 @@ def test_the_page_leads_with_what_is_wrong_and_its_command_helps(tab):
             "charge, 1 failure: PermanentError: the card has expired",
             f"OSError: no route to {MARKUP}\n",
             "2 not done",
+            "0 running, 1 waiting",
         )
         backup, *jobs = titles(tab)
         assert backup.startswith("The backup is failing, and is ")
