@@ -28,7 +28,7 @@ import attrs
 import click
 from prometheus_client.core import Metric
 
-from dengine_sm import Machine, NodeBuilder, backup, command, config, contract
+from dengine_sm import Machine, NodeBuilder, after_commit, backup, command, config, contract, task
 from dengine_sm.application._code_warnings import WarningKind
 from dengine_sm.application._hosted.conformance.suite import MachineTests
 from dengine_sm.cli import _exit_codes, _index, main
@@ -163,8 +163,8 @@ def _command_index() -> Iterator[str]:
 
 
 def _commands() -> Iterator[str]:
-    for task, names in _index.GROUPS.items():
-        yield f"## {task}"
+    for purpose, names in _index.GROUPS.items():
+        yield f"## {purpose}"
         for name in names:
             yield from _command(name, main.commands[name])
 
@@ -250,19 +250,25 @@ def _warnings() -> Iterator[str]:
         yield f"```text\n{textwrap.fill(message, 100, break_on_hyphens=False)}\n```"
 
 
+@task
+def example_task() -> None:
+    """Give the metrics of tasks a sample."""
+
+
 class Example(Machine):
     """An application, so that its node has the metrics of one."""
 
     @command
     def touch(self) -> None:
         """Give the metrics of calls a sample, which has their labels."""
+        after_commit(example_task)
 
 
 async def _node_metrics(directory: Path) -> list[Metric]:
     """Scrape a node that has every optional metric."""
     (directory / "backup").mkdir()
     settings = config.NodeConfig(
-        node=config.NodeSection(data_dir=directory / "data"),
+        node=config.NodeSection(data_dir=directory / "data", run_tasks=False),
         server=config.ServerSection(quota_bytes=1 << 30),
         backup=config.BackupSection(target=str(directory / "backup")),
     )
