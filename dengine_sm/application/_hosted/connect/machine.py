@@ -11,12 +11,14 @@ from dengine_sm._connect.election.fingerprint import Description
 from dengine_sm._connect.election.loaded_code import program_names
 from dengine_sm._connect.machine_for_connect import Settings
 from dengine_sm._connect.opener import Opener
+from dengine_sm._connect.shared_log_opener import SharedLogOpener
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 from dengine_sm.application._hosted.connect.connection import AsyncConnection, Connection
 from dengine_sm.application._model import periodic
 from dengine_sm.application._model.migration import declarations_of
 from dengine_sm.application._model.schema_agreement import offer_of
+from dengine_sm.application._model.tasks import CURRENT
 
 # Methods import the rest when a connection opens, so that a program's own import stays fast.
 if TYPE_CHECKING:
@@ -64,7 +66,11 @@ class TypedMachine:
         if getattr(self.cls, "needs_serve", None) is True and not self.needs_serve:
             warn_once("dengine_sm.connect", _NO_KEYWORD, self.cls.__name__)
         kind = AsyncConnection if is_async else Connection
-        return kind(self.cls, Opener(self, settings), settings.timeout_s)
+        if (directory := settings.directory) is None or directory.has_own_log:
+            opener = Opener(self, settings)
+        else:
+            opener = SharedLogOpener(self, settings, directory, CURRENT)
+        return kind(self.cls, opener, settings.timeout_s)
 
     def reader(
         self, settings: Settings, directory: Directory, worker: WorkerState | None, may_share: bool

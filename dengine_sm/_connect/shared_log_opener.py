@@ -1,0 +1,103 @@
+"""Takes the calls of a task to the service that runs it, also through a client's connection.
+
+On a shared log, a client runs its commands on a temporary node, which requires the deployed code.
+The task of a one-off fix calls the application's connection, which is such a client, while the
+fix's class counts as deployed. So that connection calls the service of its own process instead, as
+every client on a directory does. The service's code then runs the command, and needs no check.
+"""
+
+from __future__ import annotations
+
+import os
+from contextvars import ContextVar
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm._connect.machine_for_connect import Connectable, Settings
+from dengine_sm._connect.opener import Opener
+from dengine_sm._connect.target import Directory
+
+if TYPE_CHECKING:
+    from dengine_sm._connect.calls.dispatcher import Dispatcher
+
+_SERVICES: dict[Path, set[SharedLogOpener]] = {}
+"""The openers that serve in this process, by the directory that clients of their log are given."""
+
+
+class SharedLogOpener(Opener):
+    """The `Opener` of a `Machine` on a shared log.
+
+    `directory` is that of the settings, and the variable `task` is set while a task runs.
+    """
+
+    def __init__(
+        self, machine: Connectable, settings: Settings, directory: Directory, task: ContextVar[Any]
+    ) -> None:
+        self._given, self._task = directory, task
+        of_clients = directory if directory.is_temporary else directory.with_host(False)
+        self._services = _SERVICES.setdefault(of_clients.path, set())
+        self._to_service: Opener | None = None
+        """The opener for the calls that go to a service in this process, once there was one."""
+        super().__init__(machine, settings)
+
+    def dispatcher(self) -> Dispatcher:
+        """Return the dispatcher for the caller; open one if there is none."""
+        if self._services and self._given.is_temporary and not (self._serves or self._served()):
+            for service in self._services.copy():  # another thread may begin to serve
+                if (served := service._served()) and self._is_part_of(service):
+                    return self._client_of(served).dispatcher()
+        return super().dispatcher()
+
+    def _served(self) -> Directory | None:
+        """Return the directory that this opener serves, also while its stop waits for tasks."""
+        if self._pid != os.getpid():
+            return None
+        if self._serves:
+            return self.settings.service
+        worker = None if (dispatcher := self._dispatcher) is None else dispatcher.worker
+        return worker.directory if worker and worker.directory.is_served else None
+
+    def _is_part_of(self, service: SharedLogOpener) -> bool:
+        """Tell whether the present call belongs to the work of a service in this process."""
+        if service.cls is self.cls:
+            # Other callers keep the temporary node, so that their calls outlast the service.
+            return self._task.get(None) is not None
+        # Beside a fix, no caller has the deployed code, so the threads of a task count too.
+        own, other = self._code, service._code
+        assert own is not None and other is not None
+        is_same_data = own.version == other.version and not own.has_other_schema(other)
+        return is_same_data and issubclass(service.cls, self.cls)
+
+    def _client_of(self, served: Directory) -> Opener:
+        """Return an opener with this connection's settings, for the directory of a service."""
+        with self._lock:
+            if self._to_service is None:
+                node = attrs.evolve(self._given.config.node, data_dir=served.path)
+                config = attrs.evolve(self._given.config, node=node)
+                directory = attrs.evolve(self._given, config=config, host=False, is_temporary=False)
+                opener = Opener(self._machine, attrs.evolve(self.settings, directory=directory))
+                # The code is what `connect` has read; its files may have been edited since.
+                opener._code, opener._origin = self._code, self._origin
+                self._to_service = opener
+            return self._to_service
+
+    def _open(self) -> Dispatcher:
+        if self._serves:  # The node may begin a task before this method returns.
+            self._services.add(self)
+        return super()._open()
+
+    def stays_open(self) -> bool:
+        """Tell whether this process has opened something that only `close` releases."""
+        return super().stays_open() or bool(self._to_service and self._to_service.stays_open())
+
+    def _close(self) -> None:
+        try:
+            super()._close()
+        finally:
+            with self._lock:
+                if not self._serves:
+                    self._services.discard(self)
+            if self._to_service is not None:
+                self._to_service.close()
