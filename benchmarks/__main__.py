@@ -1,4 +1,4 @@
-"""Run the benchmarks: `python -m benchmarks [orm] [services] [--scratch DIR]`."""
+"""Run the benchmarks: `python -m benchmarks [orm] [services] [tasks] [--scratch DIR]`."""
 
 from __future__ import annotations
 

@@ -36,6 +36,7 @@ _HEADINGS = {
     "file": "A Machine on a directory",
     "replicas": "A Machine on PostgreSQL",
     "services": "A web service",
+    "tasks": "Tasks",
 }
 _PRINTED = re.compile(
     r"^(?P<title>.+?) +(?P<rate>[\d,.]+)/s +(?P<peer>.+?) +[\d,.]+/s +"
