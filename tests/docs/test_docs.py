@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.printed_files import named_files
 from support.shell import Shell
 from support.variants import short_checks, usually
 
@@ -85,6 +86,15 @@ def write_wallet(directory: Path) -> None:
     (directory / "wallet.py").write_text(re.findall(r"```python\n(.*?)```", guide, re.S)[0])
 
 
+def write_code(page: Path, directory: Path, default_name: str) -> list[str]:
+    """Write the files that a page names, or else its code as one file; return their names."""
+    files = named_files(page.read_text()) or {default_name: code_of(page)}
+    assert default_name in files or len(files) == page.read_text().count("```python\n")
+    for name, code in files.items():
+        (directory / name).write_text(code)
+    return [*files]
+
+
 def left_in(directory: Path, *written: str) -> set[str]:
     """Return the names that a run has left in its working directory for the next run to find."""
     return {path.name for path in directory.iterdir()} - {*written, "wallet.py"} - TOOL_CACHES
@@ -93,28 +103,29 @@ def left_in(directory: Path, *written: str) -> set[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("page", usually(pages_with("."), *scripts()), ids=lambda page: page.stem)
 def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
-    (tmp_path / "page.py").write_text(code_of(page))
+    files = write_code(page, tmp_path, "page.py")
     write_wallet(tmp_path)
 
-    Shell(tmp_path, Path(sys.executable).parent).run("python -W error page.py")
+    for name in files:
+        Shell(tmp_path, Path(sys.executable).parent).run(f"python -W error {name}")
 
-    assert left_in(tmp_path, "page.py") == KEEPS_DATA.get(page, set())
+    assert left_in(tmp_path, *files) == KEEPS_DATA.get(page, set())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", pages_with(TEST), ids=lambda page: page.stem)
 def test_tests_of_a_page_pass(page: Path, tmp_path: Path) -> None:
-    (tmp_path / "test_page.py").write_text(code_of(page))
+    files = write_code(page, tmp_path, "test_page.py")
     write_wallet(tmp_path)
     shell = Shell(tmp_path, Path(sys.executable).parent)
     chosen = shlex.join(short_checks())
 
     # Readers have no pytest-asyncio: the extra `conformance` does not install it.
-    output = shell.run(f"pytest -p no:asyncio -W error -rp {chosen} test_page.py")
+    output = shell.run(f"pytest -p no:asyncio -W error -rp {chosen}")
 
-    passed = re.findall(r"^PASSED test_page.py::(\w+)", output, re.M)
+    passed = re.findall(r"^PASSED test_\w+.py::(\w+)", output, re.M)
     assert {*passed} == {*re.findall(TEST, code_of(page), re.M)}
-    assert left_in(tmp_path, "test_page.py") == set()
+    assert left_in(tmp_path, *files) == set()
 
 
 @pytest.mark.slow

@@ -1,14 +1,18 @@
 """Each production checklist, as printed, keeps a service up; `-s` shows the failed requests."""
 
+import asyncio
 import importlib
+import json
 import os
 import re
 import shlex
 import shutil
 import subprocess
 import sys
+import threading
 from datetime import date, timedelta
 from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -17,8 +21,9 @@ from support.cli import cli, cli_json
 from support.gunicorn_service import SLOW_START, Service
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.printed_files import named_files
 
-from dengine_sm import DataLossError, connect
+from dengine_sm import DataLossError, connect, sandbox
 
 DOCS = Path(__file__).parents[2] / "docs"
 SHOP, WALLET = "applications/web-service.md", "plugins/run-in-production.md"
@@ -41,10 +46,6 @@ SUBSCRIPTION = """
         else:
             self.call_later(timedelta(seconds=0.2), Shop.renew)
 """
-BOOKING_WITH_GATE = """
-class Booking(Order):
-    gate: str = "north"
-"""
 SHOP_ROUTES = """
 @app.get("/worker")
 async def worker():
@@ -53,10 +54,6 @@ async def worker():
 @app.get("/metrics")
 async def metrics():
     return {metrics}
-
-@app.get("/receipts/{{number}}")
-async def has_receipt(number: int):
-    return await shop.query(Shop.has_receipt, number)
 
 @app.post("/commands/{{name}}")
 async def run(name: str):
@@ -90,7 +87,7 @@ class Guide:
     def __init__(self, name, first_heading):
         self.page = (DOCS / name).read_text()
         self.text = self.page.partition(first_heading)[2].partition("## Ship it")[0]
-        self.blocks = re.findall(r"^```python\n(.*?)^```", self.page, re.S | re.M)
+        self.modules = {Path(name).stem: code for name, code in named_files(self.page).items()}
         self.timeout_s = int(re.search(r"timeout_s=(\d+)", self.page)[1])
         self._lines = re.findall(
             r"(?:dengine-sm \w+|kill|mkdir|gunicorn main:app) [^`\n]+", self.text
@@ -125,13 +122,54 @@ def release(module, text):
     importlib.invalidate_caches()
 
 
+def release_all(modules):
+    for module, text in modules.items():
+        release(module, text)
+
+
+class MailHandler(BaseHTTPRequestHandler):
+    """The shop's mail provider. It keeps connections open, which ties a client to one loop."""
+
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_POST(self):
+        if body := self.rfile.read(int(self.headers["Content-Length"])):  # or the shop was killed
+            self.server.messages.append(message := json.loads(body))
+            self.server.may_answer.wait()
+            self.answer({"id": str(self.server.messages.index(message))})
+
+    def do_GET(self):
+        self.answer(self.server.messages[int(self.path.removeprefix("/messages/"))])
+
+    def answer(self, value):
+        self.server.callers.add(self.client_address)
+        self.send_response_only(200)
+        self.send_header("Content-Length", str(len(body := json.dumps(value).encode())))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@pytest.fixture
+def mail(monkeypatch):
+    with ThreadingHTTPServer(("127.0.0.1", 0), MailHandler) as server:
+        server.messages, server.callers, server.may_answer = [], set(), threading.Event()
+        server.may_answer.set()
+        monkeypatch.setenv("MAIL_URL", f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
+        yield server
+        server.may_answer.set()
+        server.shutdown()
+
+
 @pytest.fixture(autouse=True)
 def workplace(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     yield
-    for module in ("main", "wallet"):
+    for module in ("rules", "tasks", "clients", "main", "wallet"):
         sys.modules.pop(module, None)
 
 
@@ -143,22 +181,56 @@ def test_there_is_no_other_checklist():
     assert {*pages} == {DOCS / SHOP, DOCS / WALLET}
 
 
+@pytest.mark.parametrize("module", ["rules", "tasks", "clients"])
+def test_any_module_of_the_shop_can_be_imported_first(module):
+    release_all(Guide(SHOP, "#").modules)
+
+    importlib.import_module(module)
+
+
+@pytest.mark.slow
+def test_each_lifespan_shares_one_client_until_its_tasks_have_ended(mail):
+    modules = Guide(SHOP, "#").modules
+    patient = "from datetime import timedelta\n@task(shutdown_grace=timedelta(seconds=20))"
+    release_all(modules | {"tasks": edited(modules["tasks"], "@task", patient)})
+    main = importlib.import_module("main")
+
+    async def book(seat):
+        await main.book(main.Booking(show=date(2030, 1, 1), seat=seat, email="zoë"), str(seat))
+
+    async def sell_two(seat):
+        async with main.lifespan(main.app):
+            await book(seat)
+            await asyncio.to_thread(clock.wait_for_tasks)
+            assert (await main.receipt(seat))["text"] == f"you have ticket {seat}"
+            mail.may_answer.clear()
+            await book(seat + 1)
+            await asyncio.to_thread(until, lambda: len(mail.messages) > seat)
+            asyncio.get_running_loop().call_later(0.1, mail.may_answer.set)  # during the stop
+        assert main.clients.mail.is_closed
+        assert await main.shop.query(main.Shop.receipt, seat + 1)
+
+    with sandbox(main.shop) as clock:
+        asyncio.run(sell_two(1))
+        asyncio.run(sell_two(3))
+
+    assert (len(mail.messages), len(mail.callers)) == (4, 2)
+
+
 def shop_releases(guide):
     """Return the page's service with a timer, and a release that adds a field and an index."""
     tuning = f"import gc; {guide.code('gc.freeze')}; {guide.code('gc.set_threshold')}"
     in_workers = f"if 'GUNICORN_CMD_ARGS' in os.environ: exec({SLOW_START + tuning!r})\n"
-    first = "from datetime import timedelta\n" + guide.blocks[0] + SUBSCRIPTION + guide.blocks[1]
-    first = edited(first, f"timeout_s={guide.timeout_s}", "timeout_s=10")
+    rules = "from datetime import timedelta\n" + guide.modules["rules"] + SUBSCRIPTION
+    clients = edited(guide.modules["clients"], f"timeout_s={guide.timeout_s}", "timeout_s=10")
     guide.timeout_s = 10  # the test's slow start has to outlast it
-    first += in_workers + SHOP_ROUTES.format(metrics=guide.code(".metrics()"))
-    # The task does not get the new field. If it did, a receipt that is pending at the rollback
-    # would wait for the newer code for ever.
-    second = edited(first, "class Booking(BaseModel)", "class Order(BaseModel)")
-    second = edited(second, "max_length=254)\n", f"max_length=254)\n{BOOKING_WITH_GATE}")
-    second = edited(second, "send_receipt(booking: Booking", "send_receipt(booking: Order")
-    second = edited(second, "(send_receipt, booking,", "(send_receipt, Order(**dict(booking)),")
-    second = edited(second, 'indexes=["email"]', 'indexes=["email", "seat"]')
-    return first, edited(second, "timeout_s=", f"{guide.code('create=')}, timeout_s=")
+    main = edited(guide.modules["main"], "yield\n", "yield\n    print('lifespan has ended')\n")
+    main += "import os\n" + in_workers + SHOP_ROUTES.format(metrics=guide.code(".metrics()"))
+    first = guide.modules | {"rules": rules, "clients": clients, "main": main}
+    rules = edited(rules, "max_length=254)\n", 'max_length=254)\n    gate: str = "north"\n')
+    rules = edited(rules, 'indexes=["email"]', 'indexes=["email", "seat"]')
+    clients = edited(clients, "timeout_s=", f"{guide.code('create=')}, timeout_s=")
+    return first, first | {"rules": rules, "clients": clients}
 
 
 def check_dashboard(guide):
@@ -172,7 +244,7 @@ def check_dashboard(guide):
 
 
 @pytest.mark.slow
-def test_the_web_service(tmp_path, monkeypatch):
+def test_the_web_service(tmp_path, monkeypatch, mail):
     def book(number):
         show, email = date(2030, 1, 1) + timedelta(number), f"buyer-{number}"
         return service.ask("/tickets", {"show": str(show), "seat": 7, "email": email}, email)
@@ -181,7 +253,7 @@ def test_the_web_service(tmp_path, monkeypatch):
         return cli_json("status", "--target", data)[0]
 
     def receipts():
-        return re.findall(r"message (\S+): you have", service.output)
+        return [message["idempotency_key"] for message in mail.messages]
 
     def end_month():
         count = str(receipts()).count("subscriber")
@@ -192,7 +264,7 @@ def test_the_web_service(tmp_path, monkeypatch):
     monkeypatch.setenv("SHOP_DATA", str(data := tmp_path / "srv/data"))
     monkeypatch.setenv("SHOP_BACKUP", str(backup := tmp_path / "other-disk/shop"))
     first, second = shop_releases(guide)
-    release("main", first)
+    release_all(first)
     Path("gunicorn.conf.py").write_text(re.search(r"# gunicorn.conf.py[^`]*", guide.text)[0])
     guide.run("mkdir")
     with Service(guide.line("gunicorn")) as service:
@@ -202,20 +274,21 @@ def test_the_web_service(tmp_path, monkeypatch):
         service.step = "deploy"
         with service.ordering(book):
             for service.step, code, booted in ("deploy", second, 4), ("rollback", first, 6):
-                release("main", code)
+                release_all(code)
                 guide.run("plan")
                 guide.run("kill")
                 service.wait_for_workers(booted)
                 service.wait_for_orders()
                 [ticket] = service.ask("/tickets?email=buyer-0")["tickets"].values()
                 assert ("gate" in ticket) == (code is second)
+            assert service.output.count("lifespan has ended") == 4
             check_dashboard(guide)
             assert "dengine_sm_up 1" in service.ask("/metrics")
             # Orders go on, so there may never be a moment without a pending task.
             for path in [f"/receipts/{one['number']}" for one in service.answers]:
-                assert until(partial(service.ask, path), path) is True
+                assert until(partial(service.ask, path), path)["to"].startswith("buyer-")
 
-            assert service.ask("/receipts/1") is True
+            assert service.ask("/receipts/1")["text"] == "you have ticket 1"
             assert service.ask("/commands/crash", True) is None
             assert re.search(r"(?s)crash has crashed\nTraceback.*KeyError: -1", service.output)
             until(lambda: "a request has crashed\nTraceback" in service.output)
@@ -228,7 +301,7 @@ def test_the_web_service(tmp_path, monkeypatch):
             service.kill()
             shutil.rmtree(data)
             unmounted.rename(backup)
-            shop = importlib.import_module("main").Shop
+            shop = importlib.import_module("rules").Shop
             with pytest.raises(DataLossError, match="dengine-sm restore"):
                 connect(shop, data, backup=backup).serve()
             guide.run("restore")

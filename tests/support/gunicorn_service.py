@@ -51,7 +51,7 @@ class Service:
 
     def __exit__(self, *_):
         self.kill()
-        print(re.sub(r"(?m)^message .*\n", "", self.output))
+        print(re.sub(r"(?m)^INFO:httpx:.*\n", "", self.output))
         for step, count in self.sent.items():
             print(f"{step}: {self.failed[step]} of {count} requests failed")
 
