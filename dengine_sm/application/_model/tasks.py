@@ -205,6 +205,23 @@ class Task(Generic[P, R]):
                         return type_.codec(merged).decode(data), shape
             raise
 
+    @cached_property
+    def _exact_codecs(self) -> dict[str, Codec]:
+        return {name: call_codec(one) for name, one in self._types.items() if one.is_exact}
+
+    def _decode_plain(self, arguments: dict[str, Any]) -> dict[str, Any] | None:
+        """Decode arguments without records that fit the parameters; else return None.
+
+        These need neither the stored signatures, nor the tracking of other code's fields.
+        """
+        codecs = self._exact_codecs
+        if arguments.keys() != codecs.keys() or len(codecs) != len(self._types):
+            return None
+        try:
+            return {name: codecs[name].decode(data) for name, data in arguments.items()}
+        except TypeError:
+            return None
+
     def _as_stored(
         self, name: str, stored: Sequence[Any], earlier: Sequence[dict[str, Any]]
     ) -> tuple[Any, Any]:

@@ -12,7 +12,8 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from itertools import islice
+from itertools import count, islice
+from operator import itemgetter
 from typing import Any, TypeAlias
 
 import attrs
@@ -48,6 +49,8 @@ class _Line:
     """The sorted keys of the first tasks that were not taken."""
     rest: tuple[Any, Any] | None = None
     """The least and the greatest key that the later tasks can have; None if there are none."""
+    refilled: int = 0
+    """The number of the line's last refill, so that short lines take turns."""
 
     def add(self, key: Any) -> None:
         if self.rest is None or key < self.rest[0]:
@@ -81,10 +84,11 @@ class Backlog:
     def __init__(self, reading: Callable[[], AbstractContextManager[Tasks]]) -> None:
         self._reading = reading
         self._lines: dict[Lane, _Line] = {}
+        self._refills = count(1)
         self._uncounted: dict[bool, tuple[Any, Any]] | None = None
         """The keys `[start, stop)` that the cursor has yet to read, by whether they are retries."""
         self._lock = BriefLock()
-        """Guards `_lines`. It is never held during a call of the engine."""
+        """Guards the changes of `_lines`. It is never held during a call of the engine."""
         self._rows_lock = threading.Lock()
         """Keeps a write from coming between a read of rows and their entry into `_lines`."""
 
@@ -108,8 +112,11 @@ class Backlog:
 
     def fronts(self) -> dict[Lane, Any]:
         """Return the key of the next task of each lane."""
-        with self._lock:
-            return {lane: line.keys[0] for lane, line in self._lines.items() if line.keys}
+        return {lane: key for lane, line in self._lines.copy().items() for key in line.keys[:1]}
+
+    def has_retries(self) -> bool:
+        """Tell whether any task is failing."""
+        return True in map(itemgetter(2), self._lines.copy())
 
     def take(self, lane: Lane, key: Any) -> None:
         """Remove a key from its line. Reading on may bring it back while its task is stored."""
@@ -152,11 +159,10 @@ class Backlog:
         return not self.is_counted or self._short_lane() is not None
 
     def _short_lane(self) -> Lane | None:
-        with self._lock:
-            for lane, line in self._lines.items():
-                if line.is_short():
-                    return lane
-        return None
+        short = [
+            (line.refilled, lane) for lane, line in self._lines.copy().items() if line.is_short()
+        ]
+        return min(short)[1] if short else None
 
     def read(self) -> None:
         """Read a bounded number of rows, to count on and to refill a line that runs short."""
@@ -177,8 +183,8 @@ class Backlog:
 
     def _refill(self, tasks: Tasks, short: Lane) -> None:
         with self._lock:
-            # The line moves to the end, so that short lines take turns.
-            self._lines[short] = line = self._lines.pop(short)
+            line = self._lines[short]
+            line.refilled = next(self._refills)
             assert line.rest is not None
             start, room = line.rest[0], _KEPT_KEYS - len(line.keys)
         found, resume = _step(tasks, start, None, room)

@@ -48,7 +48,7 @@ class TaskNote:
     """
 
     def __init__(self, path: Path | None) -> None:
-        self._path = path
+        self._path, self.has_file = path, path is not None
         self._fd: _Descriptor | None = None
         self.deaths: dict[Any, tuple[int, int]] = {}
         """For each unfinished task's key: how often the process has died during the task, and the

@@ -83,6 +83,8 @@ class Slots:
 
     def next_ms(self) -> float:
         """Return when a task becomes ready that was not ready when `next` last found none."""
+        if not (self._allowed_ms or self.backlog.has_retries()):
+            return math.inf
         with self.lock:
             later = [one.ready_ms for one in self._demands()[1] if one.ready_ms > self._filled_ms]
         return min(later, default=math.inf)
@@ -196,7 +198,7 @@ class Slots:
                 allowed_ms = self._allowed_ms.get(limit, now_ms)
                 self._allowed_ms[limit] = next_start_ms(limit, allowed_ms, now_ms)
             # A parked task needs no note, because its committed back-off allows for a crash.
-            if state_of(attempt.key) != "parked":
+            if self.note.has_file and state_of(attempt.key) != "parked":
                 self.note.begin(attempt.key, attempt.code)
         self.note.flush()
         return True

@@ -143,7 +143,6 @@ class Workers:
             stay_in(pid)
             if not Context().run(self._attempt, attempt):
                 return
-            stay_in(pid)
             attempt = self._next_attempt()
         self._queued.put(None)  # pass the signal to end on to the next thread
 
@@ -293,6 +292,18 @@ class Workers:
     def _call(self, attempt: Attempt, stored: list[Any]) -> Any:
         """Call the task's function, or else end the attempt without an outcome."""
         decimal.setcontext(self._decimal_context.copy())
+        arguments = attempt.task._decode_plain(stored[3]) if attempt.task else None
+        if arguments is None and (arguments := self._load(attempt, stored)) is None:
+            return None
+        assert attempt.task is not None and attempt.pending is not None
+        attempt.timeout_s = attempt.task.timeout.total_seconds()
+        attempt.calls = self._verdicts.watch_calls(attempt.pending)
+        CURRENT.set(attempt.pending)
+        TASK_CALLS.set(attempt.calls)
+        return attempt.task(**arguments)
+
+    def _load(self, attempt: Attempt, stored: list[Any]) -> dict[str, Any] | None:
+        """Find the attempt's function, and return its arguments; None if the task has to wait."""
         machine = self._state.newest
         try:
             call = arguments_in(lambda _: stored_call(stored, attempt.signatures, machine), [])
@@ -309,13 +320,8 @@ class Workers:
             self._tell()
             if has_limits:
                 return None
-        assert attempt.pending is not None
-        attempt.timeout_s = task.timeout.total_seconds()
-        attempt.calls = self._verdicts.watch_calls(attempt.pending)
         TASK_ORIGINS.set(origins_for_task(call))
-        CURRENT.set(attempt.pending)
-        TASK_CALLS.set(attempt.calls)
-        return task(**arguments)
+        return dict(arguments)
 
     def _end(self, attempt: Attempt, error: BaseException | None) -> bool:
         """Record the outcome of an attempt; return False if the attempt has already ended."""
