@@ -62,7 +62,7 @@ from dengine_sm.application._model.timers import code_of
 from dengine_sm.application._types.passed_on import carries_fields, passed_on
 from dengine_sm.application._types.record_origins import arguments_in
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
+from dengine_sm.application._types.values import Merge, Structure, Type, call_codec, type_of
 from dengine_sm.storage._overlay import Overlay
 
 P = ParamSpec("P")
@@ -206,16 +206,20 @@ class Task(Generic[P, R]):
             raise
 
     @cached_property
-    def _exact_codecs(self) -> dict[str, Codec]:
-        return {name: call_codec(one) for name, one in self._types.items() if one.is_exact}
+    def _plain_codecs(self) -> dict[str, Codec] | None:
+        """The codec of each parameter; None if an argument can have a record."""
+        parts = (part for one in self._types.values() for part in one.reachable())
+        if any(isinstance(part, Structure) for part in parts):
+            return None
+        return {name: call_codec(one) for name, one in self._types.items()}
 
     def _decode_plain(self, arguments: dict[str, Any]) -> dict[str, Any] | None:
         """Decode arguments without records that fit the parameters; else return None.
 
         These need neither the stored signatures, nor the tracking of other code's fields.
         """
-        codecs = self._exact_codecs
-        if arguments.keys() != codecs.keys() or len(codecs) != len(self._types):
+        codecs = self._plain_codecs
+        if codecs is None or arguments.keys() != codecs.keys():
             return None
         try:
             return {name: codecs[name].decode(data) for name, data in arguments.items()}

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from uuid import UUID
 
+import attrs
 import psutil
 import pytest
 from support.applications import node_of
@@ -57,6 +58,20 @@ def test_a_keyword_only_parameter_takes_no_positional_argument():
     run_tasks(machine)
     with pytest.raises(TypeError, match="greet: too many positional"):
         machine.schedule(True)
+
+
+def test_only_fitting_arguments_without_records_skip_the_signatures():
+    @attrs.frozen
+    class Seat:
+        row: int = 0
+
+    @task
+    def reserve_seats(seats: tuple[Seat, ...]) -> None: ...
+
+    assert greet._decode_plain({"name": "you", "times": 2}) == {"name": "you", "times": 2}
+    assert greet._decode_plain({"name": "you"}) is None
+    assert greet._decode_plain({"name": 1, "times": 2}) is None
+    assert reserve_seats._decode_plain(reserve_seats._encode([(Seat(),)], {})[0]) is None
 
 
 def test_one_write_notes_an_end_and_the_next_beginning(tmp_path, monkeypatch):
